@@ -222,7 +222,8 @@ const COPY_CHUNK_BYTES: usize = 64 * 1024;
 pub fn copy_tree(from: &dyn Disk, from_dir: &Path, to: &dyn Disk, to_dir: &Path) -> io::Result<()> {
     to.create_dir_all(to_dir)?;
     for entry in from.list(from_dir)? {
-        let (source, target) = (from_dir.join(&entry.name), to_dir.join(&entry.name));
+        let source = from_dir.join(&entry.name);
+        let target = to_dir.join(&entry.name);
         if entry.is_dir {
             copy_tree(from, &source, to, &target)?;
         } else {

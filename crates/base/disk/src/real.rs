@@ -130,7 +130,8 @@ impl File for RealFile {
     fn is_at(&self, path: &Path) -> io::Result<bool> {
         use io::ErrorKind::{NotADirectory, NotFound};
         let by_metadata = || {
-            let (own, found) = (self.0.metadata()?, fs::metadata(path)?);
+            let own = self.0.metadata()?;
+            let found = fs::metadata(path)?;
             Ok((found.dev(), found.ino()) == (own.dev(), own.ino()))
         };
         let is_same: io::Result<bool> = match is_same_inode(&self.0, path) {

@@ -42,7 +42,8 @@ fn answer(mut stream: &TcpStream) -> io::Result<()> {
     // could trigger and end the process before the client gets its response.
     let mut points = points::lock();
     let mut words = first.split(' ');
-    let (method, path) = (words.next(), words.next().unwrap_or_default());
+    let method = words.next();
+    let path = words.next().unwrap_or_default();
     let name = path.trim_start_matches('/');
     let result = match method {
         Some("GET") if name.is_empty() => Ok(points.list()),

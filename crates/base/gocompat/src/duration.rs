@@ -63,7 +63,8 @@ fn nanos_of(number: &str, unit: &str) -> Option<i128> {
 
 /// Formats a duration as `Duration.String` does: `1m0s`, `100ms`, `1.5µs`, `0s`.
 pub fn duration(span: Duration) -> String {
-    let (nanos, seconds) = (span.as_nanos(), span.as_secs());
+    let nanos = span.as_nanos();
+    let seconds = span.as_secs();
     match nanos {
         0 => "0s".to_owned(),
         1..1_000 => format!("{nanos}ns"),

@@ -33,7 +33,9 @@ pub struct Line {
 impl Line {
     /// Starts a log line. `caller` is the place in the source code that logged it.
     pub fn new(style: Style, level: &str, time: SystemTime, caller: &Location<'_>, text: &str) -> Line {
-        let (time, file, number) = (timestamp(time), short(caller.file()), caller.line());
+        let time = timestamp(time);
+        let file = short(caller.file());
+        let number = caller.line();
         let head = match style {
             Style::Json => {
                 format!("{{\"level\":\"{level}\",\"ts\":\"{time}\",\"caller\":\"{file}:{number}\",\"msg\":")
@@ -158,7 +160,8 @@ mod tests {
             }
             String::from_utf8(line.finish()).unwrap()
         };
-        let (time, place) = (timestamp(UNIX_EPOCH), format!("src/zap.rs:{}", caller.line()));
+        let time = timestamp(UNIX_EPOCH);
+        let place = format!("src/zap.rs:{}", caller.line());
         let json = format!(r#"{{"level":"info","ts":"{time}","caller":"{place}","msg":"a \"text\"\n""#);
         assert_eq!(write(Style::Json, false), format!("{json}}}\n"));
         assert_eq!(

@@ -124,7 +124,8 @@ impl RotatedFile {
         if self.tidying.swap(true, Ordering::SeqCst) {
             return;
         }
-        let (path, tidying) = (self.path.clone(), self.tidying.clone());
+        let path = self.path.clone();
+        let tidying = self.tidying.clone();
         let spawned = thread::Builder::new().name("log-tidy".into()).spawn(move || {
             // Ignore errors: the next rotation tries again.
             let _ = tidy(&path, rotation, SystemTime::now());

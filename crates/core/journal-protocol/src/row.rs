@@ -157,7 +157,8 @@ impl Batch {
 
     /// The entries with their indexes and term. `position` is the position after this batch's row.
     pub fn entries_at(&self, position: &Position) -> impl Iterator<Item = Entry> {
-        let (first, term) = (position.index + 1 - self.entries.len() as u64, position.term);
+        let first = position.index + 1 - self.entries.len() as u64;
+        let term = position.term;
         let numbered = self.entries.iter().zip(0u64..);
         numbered.map(move |((kind, data), offset)| Entry {
             kind: *kind,
@@ -199,7 +200,8 @@ impl Batch {
             new_leader: Some(MemberId(data.try_get_u64().ok()?)).filter(|id| *id != MemberId::NONE),
             ..Batch::default()
         };
-        let (renewals, entries) = (data.try_get_u32().ok()?, data.try_get_u32().ok()?);
+        let renewals = data.try_get_u32().ok()?;
+        let entries = data.try_get_u32().ok()?;
         for _ in 0..renewals {
             batch.renewals.push(LeaseId(data.try_get_i64().ok()?));
         }
@@ -254,7 +256,8 @@ mod tests {
 
     #[test]
     fn any_change_to_a_row_is_noticed() {
-        let (start, data) = (Position::first(7, LogIndex(10), Term(1)), batch().encode());
+        let start = Position::first(7, LogIndex(10), Term(1));
+        let data = batch().encode();
         let end = start.after(&Batch::digest(&data), data.len(), 2, None);
         let row = |data: Vec<u8>| Row {
             number: 1,

@@ -60,7 +60,8 @@ struct StoredRow {
 impl Tables {
     /// Runs a [`Resume`]. Fails if there is no journal.
     pub fn resume(&mut self, request: &Resume) -> Result<Response, Error> {
-        let (caller, cluster) = (&request.caller, self.cluster.as_ref().ok_or_else(no_journal)?);
+        let caller = &request.caller;
+        let cluster = self.cluster.as_ref().ok_or_else(no_journal)?;
         if cluster.id != caller.cluster_id {
             return Ok(Response::Replaced);
         }
@@ -90,7 +91,8 @@ impl Tables {
             compaction: None,
             has_lost_rows,
         };
-        let (server, last) = (self.server, self.last());
+        let server = self.server;
+        let last = self.last();
         self.members.retain(|id, _| Some(*id) != request.replaces);
         self.members.insert(caller.member, Member { row, server });
         let cluster = self.cluster.as_mut().ok_or_else(no_journal)?;
@@ -115,7 +117,8 @@ impl Tables {
 
     /// Runs an append step. Returns `None` if the caller must resume.
     pub fn append(&mut self, caller: &Caller, append: &Append) -> Option<Appended> {
-        let (first_row, last) = (self.admit(caller)?.first_row, self.last());
+        let first_row = self.admit(caller)?.first_row;
+        let last = self.last();
         if append.term.is_some_and(|term| term != last.term) {
             return Some(Appended::TermEnded);
         }

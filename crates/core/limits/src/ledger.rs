@@ -263,7 +263,9 @@ impl Limits {
                 ledger.resources.clone(),
             )
         };
-        let (reader, mut rows, mut measured) = (view.reader(), Vec::new(), 0);
+        let reader = view.reader();
+        let mut rows = Vec::new();
+        let mut measured = 0;
         let row = |prefix: &[u8], refusals: Refusals| {
             let Size { keys, bytes } = reader.size(prefix);
             Row {
@@ -437,10 +439,8 @@ fn prefixes_of(
     let Some(tail) = &rule.tail else {
         return [rule.head.clone()].into();
     };
-    let (mut from, end) = (
-        Some(rule.head.clone()),
-        mvcc::after_prefix(&rule.head).unwrap_or(vec![0]),
-    );
+    let mut from = Some(rule.head.clone());
+    let end = mvcc::after_prefix(&rule.head).unwrap_or(vec![0]);
     let mut prefixes = BTreeSet::new();
     while let Some(start) = from.take().filter(|_| *measured < measured_max) {
         *measured += 1;

@@ -131,7 +131,9 @@ impl Rule {
                 "a pattern has one *, followed by a slash, as in /tenants/*/. A plain prefix needs no *",
             );
         }
-        let (mut keys, mut bytes, mut only_warns) = (None, None, false);
+        let mut keys = None;
+        let mut bytes = None;
+        let mut only_warns = false;
         for word in words {
             match word.split_once('=') {
                 Some(("keys", number)) if keys.is_none() => {

@@ -298,7 +298,8 @@ mod tests {
             RequestIds::new(Arc::new(source), 0).next_id()
         };
         let lease = |unix_ms| (first_after(unix_ms, &[]) & i64::MAX as u64) as i64;
-        let (old, new) = (lease(NOW_MS - 1000), lease(NOW_MS));
+        let old = lease(NOW_MS - 1000);
+        let new = lease(NOW_MS);
         let back = NOW_MS - 3_600_000;
         for leases in [[old, new], [new, old]] {
             let first = first_after(back, &leases);
@@ -312,10 +313,8 @@ mod tests {
     #[test]
     fn the_thread_of_an_old_block_is_forgotten() {
         let source = process(NOW_MS, None);
-        let (mut quiet, mut busy) = (
-            RequestIds::new(source.clone(), 0),
-            RequestIds::new(source.clone(), 1),
-        );
+        let mut quiet = RequestIds::new(source.clone(), 0);
+        let mut busy = RequestIds::new(source.clone(), 1);
         let old = quiet.next_id();
         for _ in 0..TAKERS * BLOCK {
             busy.next_id();

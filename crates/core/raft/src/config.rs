@@ -146,7 +146,8 @@ impl Restored {
             }
             .into());
         }
-        let (mut index, mut term) = (self.snapshot_index, self.snapshot_term);
+        let mut index = self.snapshot_index;
+        let mut term = self.snapshot_term;
         for entry in &self.entries {
             if index.checked_add(1) != Some(entry.index) {
                 return refuse(format!("entry {} follows entry {index}", entry.index));

@@ -556,7 +556,9 @@ impl Raft {
     /// checked in release builds. The rest are only checked in debug builds.
     pub(crate) fn check(&self) {
         self.log.check();
-        let (term, durable_term, last_term) = (self.term, self.durable_term, self.log.last_term());
+        let term = self.term;
+        let durable_term = self.durable_term;
+        let last_term = self.log.last_term();
         invariant!(
             durable_term <= term && last_term <= term,
             "term {term} is older than the term on disk ({durable_term}) or that of the last entry ({last_term})"

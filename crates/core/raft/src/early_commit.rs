@@ -51,7 +51,9 @@ impl Raft {
 
     /// Tells the followers that can use it how far this leader has synced.
     pub(crate) fn announce(&mut self) {
-        let (durable, commit, own) = (self.log.durable(), self.log.commit(), self.config.id);
+        let durable = self.log.durable();
+        let commit = self.log.commit();
+        let own = self.config.id;
         // No announcement may still matter once the membership has changed. And reads wait until it is committed, which
         // has to happen soon even if the follower that received it dies.
         let is_allowed = self.is_announcing
@@ -63,7 +65,8 @@ impl Raft {
         }
         for position in 0..self.peers.len() {
             let peer = &self.peers[position];
-            let (id, matched) = (peer.id, peer.matched);
+            let id = peer.id;
+            let matched = peer.matched;
             if id != own && peer.announced < durable && self.is_quorum_with(id) {
                 self.peers[position].announced = durable;
                 let mut message = self.message(MessageKind::Heartbeat, id);

@@ -77,7 +77,8 @@ impl Raft {
             return;
         }
         for position in 0..self.peers.len() {
-            let (id, learner) = (self.peers[position].id, self.peers[position].learner);
+            let id = self.peers[position].id;
+            let learner = self.peers[position].learner;
             if !learner && id != self.config.id && id != self.leader && is_asked(id) {
                 let mut message = Message::new(MessageKind::PreVote, id, self.config.id, self.term + 1);
                 (message.log_term, message.index, _) = self.rank();
@@ -91,7 +92,8 @@ impl Raft {
     /// than their promises last. A refused pre-vote promises nothing, and makes any member adopt its term, even etcd.
     fn announce_term(&mut self) {
         for position in 0..self.peers.len() {
-            let (id, learner) = (self.peers[position].id, self.peers[position].learner);
+            let id = self.peers[position].id;
+            let learner = self.peers[position].learner;
             if !learner && id != self.config.id {
                 let mut message = self.message(MessageKind::PreVoteResponse, id);
                 message.reject = true;

@@ -112,7 +112,8 @@ impl Raft {
             (MessageKind::Vote, self.term)
         };
         for position in 0..self.peers.len() {
-            let (id, learner) = (self.peers[position].id, self.peers[position].learner);
+            let id = self.peers[position].id;
+            let learner = self.peers[position].learner;
             if learner || id == self.config.id {
                 continue;
             }

@@ -148,7 +148,8 @@ impl Log {
         let upto = usize::try_from(index - self.base.0)
             .unwrap_or(usize::MAX)
             .min(self.entries.len());
-        let (mut low, mut high) = (0, upto);
+        let mut low = 0;
+        let mut high = upto;
         while low < high {
             let middle = low + (high - low) / 2;
             if self.entries[middle].term <= term {
@@ -465,7 +466,8 @@ impl Log {
             taken,
             ..
         } = *self;
-        let (base, last) = (base.0, self.last());
+        let base = base.0;
+        let last = self.last();
         let is_in_order = (base <= applied || self.is_restoring())
             && applied <= handed
             && handed <= commit

@@ -20,7 +20,9 @@ pub(crate) fn majority(voters: usize) -> usize {
 /// Counts the votes, with one item for each voter; `None` is a voter that has not answered. An election without voters
 /// is lost.
 pub(crate) fn vote_result(votes: impl Iterator<Item = Option<bool>>) -> VoteResult {
-    let (mut voters, mut granted, mut missing) = (0, 0, 0);
+    let mut voters = 0;
+    let mut granted = 0;
+    let mut missing = 0;
     for vote in votes {
         voters += 1;
         match vote {

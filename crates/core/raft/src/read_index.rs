@@ -103,7 +103,8 @@ impl Raft {
 
     /// Answers the reads that a quorum has confirmed, once our commit index covers what followers may have committed.
     pub(crate) fn confirm_reads(&mut self) {
-        let (confirmed, commit) = (self.reached(|peer| peer.read_ack), self.log.commit());
+        let confirmed = self.reached(|peer| peer.read_ack);
+        let commit = self.log.commit();
         while let Some(index) = self.reads.oldest_index() {
             let covered = if index <= commit {
                 u64::MAX

@@ -320,7 +320,8 @@ impl Raft {
             self.send_durably(response);
             return Ok(());
         }
-        let (told, is_empty) = (self.told_commit, message.entries.is_empty());
+        let told = self.told_commit;
+        let is_empty = message.entries.is_empty();
         match self
             .log
             .maybe_append(message.index, message.log_term, message.entries, message.commit)

@@ -268,7 +268,8 @@ impl Raft {
 
 /// Checks that the indexes are consecutive, and that terms neither decrease nor exceed the leader's.
 fn validate_append(message: &Message) -> Result<(), &'static str> {
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in &message.entries {
         if entry.index != index + 1 {
             return Err("entries that do not follow each other");

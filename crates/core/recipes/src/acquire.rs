@@ -104,7 +104,8 @@ struct Sight {
 impl Sight {
     fn of(response: &TxnResponse) -> Sight {
         let mut ranges = found(response);
-        let (own, other) = (ranges.next().flatten(), ranges.next().flatten());
+        let own = ranges.next().flatten();
+        let other = ranges.next().flatten();
         let created = own.as_ref().map_or(i64::MAX, |own| own.create_revision);
         Sight {
             header: response.header.unwrap_or_default(),
@@ -203,7 +204,8 @@ impl Acquire {
         let Some(own) = sight.own else {
             return self.fail(self.gone(), cluster);
         };
-        let (created, written) = (Revision(own.create_revision), Revision(own.mod_revision));
+        let created = Revision(own.create_revision);
+        let written = Revision(own.mod_revision);
         let may_delete = created == written || sight.ahead.is_some();
         let place = Place {
             created,
@@ -329,7 +331,8 @@ impl Acquire {
     }
 
     fn win(&self, place: Place, header: ResponseHeader) -> Step {
-        let (key, header) = (self.key.clone(), Some(header));
+        let key = self.key.clone();
+        let header = Some(header);
         if self.value.is_none() {
             return Step::success(&LockResponse { header, key });
         }

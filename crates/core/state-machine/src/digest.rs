@@ -57,7 +57,9 @@ impl Digester {
 
     /// Reads a few megabytes, for which it may wait for the disk. Returns the digest once there is no more to read.
     pub fn step(&mut self) -> Result<Option<Digest>, mvcc::Error> {
-        let (mut sum, mut bytes, mut next) = (Sum(self.digest.keys), 0, None);
+        let mut sum = Sum(self.digest.keys);
+        let mut bytes = 0;
+        let mut next = None;
         self.view.rows(self.next, Wait::Block, |at, value| {
             if bytes >= STEP_BYTES {
                 next = Some(at.rev);

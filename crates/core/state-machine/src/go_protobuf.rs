@@ -91,7 +91,8 @@ enum Step<'a> {
 
 impl<'a> Level<'a> {
     fn new(data: &'a [u8], txn: TxnRequest) -> Level<'a> {
-        let (rest, op) = (Walk(data), None);
+        let rest = Walk(data);
+        let op = None;
         Level { rest, txn, op }
     }
 
@@ -428,7 +429,8 @@ mod tests {
                 continue;
             }
             for field in &all[&name].field {
-                let (kind, inner) = (field.r#type(), field.type_name());
+                let kind = field.r#type();
+                let inner = field.type_name();
                 assert!(
                     kind_of(kind, inner).is_some() || inner.ends_with("TxnRequest"),
                     "{name} {field:?}"

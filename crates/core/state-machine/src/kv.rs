@@ -102,7 +102,8 @@ impl ResponseBudget {
             return Some(error::RESPONSE_DAMAGED);
         }
         (self.used > self.max).then(|| {
-            let (used, max) = (self.used, self.max);
+            let used = self.used;
+            let max = self.max;
             Status::with(
                 Code::ResourceExhausted,
                 format!("grpc: trying to send message larger than max ({used} vs. {max})"),

@@ -360,12 +360,14 @@ impl Machine {
             Request::Authenticate(request) => self.authenticate(context, &request),
             Request::UserGet(user) => self.user_get(context, &user.name),
             Request::UserList => {
-                let (auth, revision) = (&self.shared.auth, self.store.revision());
+                let auth = &self.shared.auth;
+                let revision = self.store.revision();
                 Ok(context.answer(|header| header.list_response(revision, auth.user_names())))
             }
             Request::RoleGet(role) => self.role_get(context, &role.name),
             Request::RoleList => {
-                let (auth, revision) = (&self.shared.auth, self.store.revision());
+                let auth = &self.shared.auth;
+                let revision = self.store.revision();
                 Ok(context.answer(|header| header.list_response(revision, auth.role_names())))
             }
             Request::Auth(change) => self.change_auth(context, change),
@@ -387,7 +389,8 @@ impl Machine {
     fn put(&mut self, context: &ApplyContext, put: &pb::PutRequest) -> Answer {
         let mut writer = self.writer(context.waits);
         let op = writer.put(put)?;
-        let (revision, budget) = (writer.txn.revision(), writer.budget);
+        let revision = writer.txn.revision();
+        let budget = writer.budget;
         writer.txn.end();
         context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
     }
@@ -395,7 +398,8 @@ impl Machine {
     fn delete_range(&mut self, context: &ApplyContext, delete: &pb::DeleteRangeRequest) -> Answer {
         let mut writer = self.writer(context.waits);
         let op = writer.delete_range(delete)?;
-        let (revision, budget) = (writer.txn.revision(), writer.budget);
+        let revision = writer.txn.revision();
+        let budget = writer.budget;
         writer.txn.end();
         context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
     }
@@ -417,7 +421,8 @@ impl Machine {
         let mut writer = self.writer(context.waits);
         match txn::execute(&mut writer, request, path) {
             Ok(op) => {
-                let (revision, budget) = (writer.txn.revision(), writer.budget);
+                let revision = writer.txn.revision();
+                let budget = writer.budget;
                 writer.txn.end();
                 context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
             }
@@ -563,7 +568,8 @@ impl Machine {
     }
 
     fn auth_status(&self, context: &ApplyContext) -> Option<Bytes> {
-        let (auth, revision) = (&self.shared.auth, self.store.revision());
+        let auth = &self.shared.auth;
+        let revision = self.store.revision();
         context.answer(|header| header.auth_status_response(revision, auth.is_enabled(), auth.revision()))
     }
 }

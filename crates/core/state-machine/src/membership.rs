@@ -438,7 +438,8 @@ mod tests {
             )
         };
         let learner = |number| member(number, &format!("http://l:{number}"), true);
-        let (add, promote) = (Type::ConfChangeAddLearnerNode, Type::ConfChangeAddNode);
+        let add = Type::ConfChangeAddLearnerNode;
+        let promote = Type::ConfChangeAddNode;
         for (kind, member, expected) in [
             (add, replica(1), Ok(())),
             (add, replica(2), Ok(())),

@@ -59,7 +59,8 @@ impl<F: Future> Attempts<F> {
 /// # Errors
 /// Returns the last error if all attempts fail, or `None` if `attempts` is empty.
 pub async fn first_success<T, E>(attempts: Vec<impl Future<Output = Result<T, E>>>) -> Result<T, Option<E>> {
-    let (mut attempts, mut failure) = (Attempts::new(attempts, ADDRESS_HEAD_START), None);
+    let mut attempts = Attempts::new(attempts, ADDRESS_HEAD_START);
+    let mut failure = None;
     while let Some(result) = attempts.next().await {
         match result {
             Ok(connected) => return Ok(connected),

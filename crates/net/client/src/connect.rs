@@ -79,7 +79,8 @@ impl Client {
 
     async fn try_endpoints(config: &Config, deadline: Option<Instant>) -> Result<Client, Error> {
         let tls = config.security.for_endpoints(&config.endpoints, "h2")?;
-        let (has_choice, mut last) = (config.endpoints.len() > 1, String::new());
+        let has_choice = config.endpoints.len() > 1;
+        let mut last = String::new();
         loop {
             let mut may_succeed = false;
             let tls = tls.as_deref();
@@ -93,7 +94,8 @@ impl Client {
                 });
             }
             let mut attempts = Attempts::new(attempts, HEAD_START);
-            let (mut unavailable, mut refusal) = (None, None);
+            let mut unavailable = None;
+            let mut refusal = None;
             while let Some((endpoint, dialed)) = attempts.next().await {
                 match dialed {
                     Ok(mut client) => {

@@ -416,7 +416,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_last_words_of_a_server_are_read_although_a_write_fails_first() {
-        let ((client, mut server), (reporter, _)) = (tokio::io::duplex(64), oneshot::channel());
+        let (client, mut server) = tokio::io::duplex(64);
+        let (reporter, _) = oneshot::channel();
         server.write_all(b"!").await.unwrap();
         drop(server);
         let mut io = report_first_read(Box::new(client), reporter);

@@ -146,7 +146,9 @@ impl Pool {
         if endpoint.failed.try_lock().is_err() {
             return;
         }
-        let (endpoint, config, tls) = (endpoint.clone(), self.config.clone(), self.tls.clone());
+        let endpoint = endpoint.clone();
+        let config = self.config.clone();
+        let tls = self.tls.clone();
         tokio::spawn(async move { endpoint.connect(&config, tls.as_deref()).await.is_ok() });
     }
 }

@@ -37,7 +37,8 @@ impl<S> Revocable<S> {
     ) -> Revocable<S> {
         let shown = shown(&stream).filter(|_| !side.info().crl_file.is_empty());
         let check = shown.map(|shown| {
-            let (side, shown) = (side.clone(), shown.to_vec());
+            let side = side.clone();
+            let shown = shown.to_vec();
             Check {
                 is_revoked: Box::new(move || side.is_revoked(&shown)),
                 timer: Box::pin(tokio::time::sleep(CHECK_INTERVAL)),

@@ -14,7 +14,9 @@ pub struct Head {
 impl Head {
     /// Returns `None` if the request is malformed.
     pub(crate) fn new(fields: Vec<Field>) -> Option<Head> {
-        let (mut seen, mut has_regular, mut content_length) = ([false; 4], false, None);
+        let mut seen = [false; 4];
+        let mut has_regular = false;
+        let mut content_length = None;
         for field @ Field { name, value } in &fields {
             if !field.is_valid() {
                 return None;

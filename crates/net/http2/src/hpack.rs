@@ -124,7 +124,8 @@ impl Decoder {
     /// Decodes a complete header block. Returns `None` if the fields add up to more than `bytes_max`, but still updates
     /// the dynamic table, because later blocks depend on it.
     pub(crate) fn decode(&mut self, mut block: &[u8], bytes_max: usize) -> Result<Option<Vec<Field>>, Error> {
-        let (mut fields, mut bytes) = (Vec::with_capacity(12), 0usize);
+        let mut fields = Vec::with_capacity(12);
+        let mut bytes = 0usize;
         while let Some(instruction) = block.first() {
             let field = match instruction {
                 0x80.. => self.indexed(take_integer(&mut block, 7)?)?,

@@ -26,8 +26,10 @@ struct Code {
 }
 
 static CODE: Code = {
-    let (mut counts, mut bytes) = ([0; CODE_BITS_MAX + 1], [0; 256]);
-    let (mut bits, mut filled) = (1, 0);
+    let mut counts = [0; CODE_BITS_MAX + 1];
+    let mut bytes = [0; 256];
+    let mut bits = 1;
+    let mut filled = 0;
     while bits <= CODE_BITS_MAX {
         let mut byte = 0;
         while byte < 256 {
@@ -48,7 +50,9 @@ pub(crate) fn decode(input: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(input.len() * 8 / 5);
     // The state of the Huffman code being read. `bits` is the number of bits read so far. `rank` is the value of those
     // bits, minus the first code of that length. `shorter` is the number of codes with fewer bits.
-    let (mut bits, mut rank, mut shorter) = (0, 0, 0);
+    let mut bits = 0;
+    let mut rank = 0;
+    let mut shorter = 0;
     for byte in input {
         for shift in (0..8).rev() {
             bits += 1;

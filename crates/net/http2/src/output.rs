@@ -79,7 +79,8 @@ impl Output {
             let block = HeaderBlock([&[NO_DYNAMIC_TABLE], &block.0[..]].concat());
             return self.headers(stream, &block, flags);
         }
-        let (mut kind, mut rest) = (kind::HEADERS, &block.0[..]);
+        let mut kind = kind::HEADERS;
+        let mut rest = &block.0[..];
         while rest.len() > PAYLOAD_BYTES_MAX {
             self.frame(kind, flags, stream, &rest[..PAYLOAD_BYTES_MAX]);
             (kind, flags, rest) = (kind::CONTINUATION, 0, &rest[PAYLOAD_BYTES_MAX..]);

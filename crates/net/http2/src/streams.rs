@@ -283,7 +283,8 @@ impl Streams {
     }
 
     pub(crate) fn send(&mut self, key: usize, mut data: impl Buf) {
-        let (bytes, room) = (data.remaining(), self.room());
+        let bytes = data.remaining();
+        let room = self.room();
         let state = &mut self.states[key];
         let is_next = self.sendable.is_empty() && state.queued_bytes == 0;
         if is_next && (1..=room.min(state.send_window.available())).contains(&bytes) {

@@ -154,7 +154,8 @@ fn unzip(message: &[u8], bytes_max: usize) -> Result<Bytes, Status> {
             format!("grpc: failed to read decompressed data: {reason}"),
         )
     };
-    let (mut inflate, mut out) = (Inflate::new(true, GZIP_WINDOW_BITS), Vec::new());
+    let mut inflate = Inflate::new(true, GZIP_WINDOW_BITS);
+    let mut out = Vec::new();
     let mut buffer = [0; 16 << 10];
     for step in 0.. {
         if step > FREE_STEPS + out.len() / BYTES_PER_STEP_MIN {
@@ -344,7 +345,9 @@ mod tests {
     }
 
     fn join(bytes: &[u8], cuts: impl Iterator<Item = usize>) -> Result<Vec<Bytes>, Status> {
-        let (mut joiner, mut out, mut rest) = (Joiner::default(), Vec::new(), bytes);
+        let mut joiner = Joiner::default();
+        let mut out = Vec::new();
+        let mut rest = bytes;
         for cut in cuts {
             let (part, tail) = rest.split_at(cut.min(rest.len()));
             rest = tail;

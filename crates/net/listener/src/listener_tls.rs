@@ -121,7 +121,8 @@ pub fn self_cert(dir: &Path, hosts: &[String], years: u64, info: Info, log: &Log
         .create(dir)
         .map_err(|error| fail("cannot create cert directory", &error))?;
     let dir = std::path::absolute(dir).map_err(|error| error.to_string())?;
-    let (cert, key) = (dir.join("cert.pem"), dir.join("key.pem"));
+    let cert = dir.join("cert.pem");
+    let key = dir.join("key.pem");
     // Treat an empty file as missing, since a full disk can leave one behind.
     let has_content = |path: &Path| path.metadata().is_ok_and(|file| file.len() > 0);
     if !(has_content(&cert) && has_content(&key)) {

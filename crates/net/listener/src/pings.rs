@@ -69,7 +69,8 @@ mod tests {
             (5, &[8000, 2000], false, None),
             (5, &[1], true, None),
         ] {
-            let (mut strikes, mut now) = (Strikes::new(Duration::from_secs(flag)), Instant::now());
+            let mut strikes = Strikes::new(Duration::from_secs(flag));
+            let mut now = Instant::now();
             let found = gaps.iter().cycle().take(100).position(|gap| {
                 now += Duration::from_millis(*gap);
                 strikes.ping(now, has_sent)

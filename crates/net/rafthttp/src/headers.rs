@@ -50,7 +50,8 @@ impl Identity {
             None | Some("") => Version::new(2, 0, 0),
             Some(text) => text.parse().unwrap_or(Version::new(0, 0, 0)),
         };
-        let (remote, remote_min) = (version(VERSION), version(MIN_VERSION));
+        let remote = version(VERSION);
+        let remote_min = version(MIN_VERSION);
         let line = |text: &'static str| {
             LogLine::warn(text)
                 .with_id("local-member-id", self.id)

@@ -186,7 +186,8 @@ impl Pool {
         let Some(_admission) = Permit::take(&limiter.admitted, admitted_max) else {
             return Err(CallError::Busy);
         };
-        let (may_grow, wait_max) = (call.purpose != Purpose::Internal, call.timeout * 3 / 4);
+        let may_grow = call.purpose != Purpose::Internal;
+        let wait_max = call.timeout * 3 / 4;
         let response = timeout(call.timeout, async {
             // Spend only part of the call's timeout waiting for a permit. A call that got its permit just before the
             // timeout couldn't finish, and would only waste a connection.

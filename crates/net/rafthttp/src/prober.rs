@@ -69,7 +69,8 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, round_tripper: &'s
     let mut status = Status::default();
     let mut connection = None;
     let started = tokio::time::Instant::now();
-    let (mut probe_at, mut report_at) = (started + PROBE_INTERVAL, started + UNHEALTHY_REPORT_INTERVAL);
+    let mut probe_at = started + PROBE_INTERVAL;
+    let mut report_at = started + UNHEALTHY_REPORT_INTERVAL;
     loop {
         tokio::time::sleep_until(probe_at.min(report_at)).await;
         let now = tokio::time::Instant::now();
@@ -91,7 +92,8 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, round_tripper: &'s
 
 async fn probe(shared: &Shared, peer: &Peer, connection: &mut Option<HttpConnection>, status: &mut Status) {
     let url = peer.url();
-    let (started, sent) = (Instant::now(), SystemTime::now());
+    let started = Instant::now();
+    let sent = SystemTime::now();
     match request_time(shared, &url, connection).await {
         Ok(remote) => {
             let received = SystemTime::now();

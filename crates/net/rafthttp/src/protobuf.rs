@@ -188,7 +188,8 @@ fn check_fields(mut bytes: &[u8]) -> Result<(), Malformed> {
     const SNAPSHOT: u32 = 9;
     const RESPONSES: u32 = 14;
     const METADATA: u32 = 2;
-    let (mut entries, mut metadata_bytes) = (0, 0);
+    let mut entries = 0;
+    let mut metadata_bytes = 0;
     while !bytes.is_empty() {
         let (number, mut content) = next_field(&mut bytes).ok_or(Malformed::Bytes)?;
         match number {

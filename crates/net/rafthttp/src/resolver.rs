@@ -89,7 +89,8 @@ impl Resolver {
             return Err(format!("dial tcp: lookup {host}: too many look-ups at a time"));
         }
         let (sender, result) = watch::channel(None);
-        let (resolver, name) = (self.clone(), host.to_owned());
+        let resolver = self.clone();
+        let name = host.to_owned();
         thread::Builder::new()
             .name("lookup".into())
             .spawn(move || {
@@ -124,7 +125,8 @@ mod tests {
     /// until the channel is closed.
     fn partly_stuck() -> (Resolver, Arc<AtomicUsize>, mpsc::SyncSender<()>) {
         let (release, stuck) = mpsc::sync_channel(0);
-        let (stuck, lookups) = (Mutex::new(Some(stuck)), Arc::new(AtomicUsize::new(0)));
+        let stuck = Mutex::new(Some(stuck));
+        let lookups = Arc::new(AtomicUsize::new(0));
         let count = lookups.clone();
         let stuck = Arc::new(stuck);
         let resolver = Resolver::with(Arc::new(move |name: &str| {

@@ -123,7 +123,8 @@ impl StreamQueue {
             state.waker = Some(cx.waker().clone());
             return Taken::Empty;
         }
-        let (mut taken, mut bytes) = (0, 0);
+        let mut taken = 0;
+        let mut bytes = 0;
         for message in &state.queue {
             taken += 1;
             bytes += message

@@ -44,7 +44,8 @@ pub(crate) async fn serve(
     address: Option<SocketAddr>,
 ) {
     let service = service_fn(|request: Request<Incoming>| {
-        let (shared, remotes) = (shared.clone(), remotes.clone());
+        let shared = shared.clone();
+        let remotes = remotes.clone();
         async move {
             match respond(&shared, &remotes, request, address).await {
                 Some(response) => Ok::<_, NoResponse>(response),

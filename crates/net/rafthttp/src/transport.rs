@@ -326,7 +326,8 @@ async fn run(acceptor: PeerAcceptor, mut queue: UnboundedReceiver<Command>, pool
                 spawn_local(snapshot_sender::run(shared.clone(), peer, *transfer));
             }
             Command::Call(call) => {
-                let (shared, pool) = (shared.clone(), pool.clone());
+                let shared = shared.clone();
+                let pool = pool.clone();
                 spawn_local(async move {
                     let (url, call, then) = *call;
                     then(pool.call(&shared.dialer, &url, call).await);

@@ -59,10 +59,8 @@ pub(crate) fn certified_key(
     key_file: &str,
     provider: &CryptoProvider,
 ) -> Result<Arc<CertifiedKey>, Error> {
-    let (cert_pem, key_pem) = (
-        read(Path::new(cert_file), FILE_BYTES_MAX)?,
-        read(Path::new(key_file), FILE_BYTES_MAX)?,
-    );
+    let cert_pem = read(Path::new(cert_file), FILE_BYTES_MAX)?;
+    let key_pem = read(Path::new(key_file), FILE_BYTES_MAX)?;
     let chain = chain(&cert_pem)?;
     let key = key(&key_pem)?;
     let content = |text: &str| Error::Content(text.to_string());

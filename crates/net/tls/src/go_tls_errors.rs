@@ -45,7 +45,8 @@ pub fn go_error_text(error: &Error) -> String {
 
 fn certificate_text(error: &CertificateError) -> String {
     let out_of_time = |now: &UnixTime, relation, bound: &UnixTime| {
-        let (now, bound) = (date(now), date(bound));
+        let now = date(now);
+        let bound = date(bound);
         format!("certificate has expired or is not yet valid: current time {now} is {relation} {bound}")
     };
     match error {

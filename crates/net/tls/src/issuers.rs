@@ -106,7 +106,8 @@ pub(crate) fn check_issuer(
 fn check_dates(cert: &X509Certificate<'_>, time: UnixTime) -> Result<(), Error> {
     let unix =
         |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().max(0) as u64));
-    let (not_before, not_after) = (unix(cert.validity().not_before), unix(cert.validity().not_after));
+    let not_before = unix(cert.validity().not_before);
+    let not_after = unix(cert.validity().not_after);
     if time < not_before {
         Err(Error::CertNotValidYet { time, not_before })
     } else if time > not_after {
@@ -154,7 +155,8 @@ mod tests {
             let issuer = CertifiedIssuer::signed_by(params("issuer", vec![of_issuer]), key(), &root).unwrap();
             let leaf = params("leaf", vec![of_leaf]).signed_by(&key(), &issuer).unwrap();
             let anchors = [webpki::anchor_from_trusted_cert(root.der()).unwrap()];
-            let (shown, trusted) = ([issuer.der().clone()], [root.der().clone()]);
+            let shown = [issuer.der().clone()];
+            let trusted = [root.der().clone()];
             let now = UnixTime::since_unix_epoch(Duration::from_secs(1 << 31));
             let checked = check_chain(leaf.der(), &shown, &anchors, &trusted, Use::Client, now);
             assert_eq!(checked.is_ok(), expected, "{checked:?}");

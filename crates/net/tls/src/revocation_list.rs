@@ -113,8 +113,11 @@ mod tests {
             cert.der().clone()
         };
         // The serial number `ab01` has its top bit set, so DER adds a leading zero byte to it.
-        let (high, low, other) = (cert(&[0xab, 1]), cert(&[5]), cert(&[6]));
-        let (first, second) = (list(&[&[0xab, 1]]), list(&[&[5], &[7]]));
+        let high = cert(&[0xab, 1]);
+        let low = cert(&[5]);
+        let other = cert(&[6]);
+        let first = list(&[&[0xab, 1]]);
+        let second = list(&[&[5], &[7]]);
         let der = RevokedSerials::parse(first.der()).unwrap();
         assert_eq!(der.find(&[&other, &high]).as_deref(), Some("ab01"));
         assert_eq!(der.find(&[&other, &low]), None);

@@ -63,7 +63,8 @@ impl Search<'_> {
         if below > INTERMEDIATES_MAX || (below > 0 && !cert.is_ca()) {
             return false;
         }
-        let (authorities, intermediates) = (self.authorities, self.intermediates);
+        let authorities = self.authorities;
+        let intermediates = self.intermediates;
         authorities
             .iter()
             .any(|issuer| self.has_issued(issuer, &cert, below))

@@ -39,7 +39,8 @@ const DOCS: [&str; 18] = [
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=web");
     let out = PathBuf::from(env::var("OUT_DIR")?);
-    let (mut folders, mut files) = (vec![PathBuf::from("web")], Vec::new());
+    let mut folders = vec![PathBuf::from("web")];
+    let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder)? {
             let path = entry?.path();

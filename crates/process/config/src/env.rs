@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn variables_are_used_or_cause_a_warning_or_an_error() {
-        let (mut given, mut notices) = (Given::default(), Vec::new());
+        let mut given = Given::default();
+        let mut notices = Vec::new();
         let vars = env(&[
             ("ETCD_NAME", "x"),
             ("ETCD_FOO", "3"),

@@ -310,7 +310,8 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<(Given, Vec<Notice>), ConfigError> {
-        let (mut given, mut notices) = (Given::default(), Vec::new());
+        let mut given = Given::default();
+        let mut notices = Vec::new();
         apply(text, &mut given, &mut notices)?;
         crate::flags::set_replacements(&mut given, &mut notices);
         Ok((given, notices))

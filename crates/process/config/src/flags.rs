@@ -264,7 +264,8 @@ mod tests {
 
     fn read(line: &str) -> Result<(Given, Vec<Notice>, Vec<String>), FlagError> {
         let args: Vec<String> = line.split_whitespace().map(str::to_string).collect();
-        let (mut given, mut notices) = (Given::default(), Vec::new());
+        let mut given = Given::default();
+        let mut notices = Vec::new();
         let rest = parse(&args, &mut given, &mut notices)?;
         set_replacements(&mut given, &mut notices);
         Ok((given, notices, rest))

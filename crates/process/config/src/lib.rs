@@ -831,7 +831,8 @@ mod tests {
             &[],
         )
         .unwrap();
-        let (clients, peers) = (config.client_tls, config.peer_tls);
+        let clients = config.client_tls;
+        let peers = config.peer_tls;
         assert_eq!((&*clients.crl_file, &*peers.crl_file), ("c", "p"));
         assert_eq!(clients.allowed_hostnames, ["a", "b"]);
         assert_eq!(peers.allowed_cns, [""]);

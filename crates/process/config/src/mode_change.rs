@@ -76,10 +76,8 @@ pub(crate) fn check(
     }
     if has_data(&own) {
         // A forced cluster has no peers to miss.
-        let (missing, is_forced) = (
-            missing(&own),
-            given.get("force-new-cluster") == Some(&Value::Bool(true)),
-        );
+        let missing = missing(&own);
+        let is_forced = given.get("force-new-cluster") == Some(&Value::Bool(true));
         return match missing.is_empty() || is_forced {
             true => Ok(()),
             false => Err(format!(

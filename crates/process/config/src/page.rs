@@ -56,7 +56,8 @@ fn page() -> String {
             "" => String::new(),
             default => format!("`{default}`"),
         };
-        let (class, help) = (class(flag.support), cell(flag.help));
+        let class = class(flag.support);
+        let help = cell(flag.help);
         let _ = writeln!(out, "| `--{}` | {default} | {class} | {help} |", flag.name);
     }
     out.push_str(
@@ -96,7 +97,8 @@ fn page() -> String {
             "StopGRPCServiceOnDefrag" => "no effect: requests continue during a defragmentation",
             _ => "no effect",
         };
-        let (stage, default) = (gate.maturity.label(), on.contains(&gate.name));
+        let stage = gate.maturity.label();
+        let default = on.contains(&gate.name);
         let _ = writeln!(out, "| `{}` | {stage} | {default} | {support} |", gate.name);
     }
     out

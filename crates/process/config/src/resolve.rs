@@ -464,10 +464,8 @@ fn gates(s: &Settings<'_>) -> Gates {
 
 /// Parses the retention like embed/etcd.go parseCompactionRetention.
 fn auto_compaction(s: &Settings<'_>) -> Result<AutoCompaction, ConfigError> {
-    let (mode, retention) = (
-        s.text("auto-compaction-mode"),
-        s.text("auto-compaction-retention"),
-    );
+    let mode = s.text("auto-compaction-mode");
+    let retention = s.text("auto-compaction-retention");
     let retention = if retention.is_empty() {
         "0".to_string()
     } else {
@@ -590,7 +588,8 @@ fn join(urls: &[Url]) -> String {
 }
 
 fn check_times(config: &Config) -> Result<(), ConfigError> {
-    let (heartbeat, election) = (config.heartbeat_ms, config.election_ms);
+    let heartbeat = config.heartbeat_ms;
+    let election = config.election_ms;
     if heartbeat == 0 {
         return Err(invalid("--heartbeat-interval must be >0 (set to 0ms)"));
     }
@@ -614,10 +613,8 @@ fn check_times(config: &Config) -> Result<(), ConfigError> {
 }
 
 fn check_gates(config: &Config, notices: &mut Vec<Notice>) -> Result<(), ConfigError> {
-    let (checkpoint, persist) = (
-        config.gates.is_on("LeaseCheckpoint"),
-        config.gates.is_on("LeaseCheckpointPersist"),
-    );
+    let checkpoint = config.gates.is_on("LeaseCheckpoint");
+    let persist = config.gates.is_on("LeaseCheckpointPersist");
     if checkpoint && !persist {
         notices.push(Notice::warn(
             "Detected that checkpointing is enabled without persistence. Consider enabling feature gate LeaseCheckpointPersist",

@@ -515,7 +515,8 @@ pub static FLAGS: [Flag; LEN] = {
         &BACKUPS,
         &IGNORED,
     ];
-    let (mut section, mut at) = (0, 0);
+    let mut section = 0;
+    let mut at = 0;
     while section < sections.len() {
         let mut row = 0;
         while row < sections[section].len() {

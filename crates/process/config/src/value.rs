@@ -257,7 +257,8 @@ fn parse_gates(text: &str) -> Result<Vec<(&'static str, bool)>, String> {
         let Some((name, on)) = item.split_once('=') else {
             return Err(format!("missing bool value for {}", item.trim()));
         };
-        let (name, on) = (name.trim(), on.trim());
+        let name = name.trim();
+        let on = on.trim();
         let Some(on_value) = parse_bool(on) else {
             return Err(format!(
                 "invalid value of {name}={on}, err: strconv.ParseBool: parsing {}: invalid syntax",

@@ -81,7 +81,8 @@ fn signed(given: &Given<'_>, log: &dyn Log) -> Result<Jwt, Error> {
         None => Ok(None),
         Some(path) => key_file(path).map_err(|error| problem(format!("cannot read {path}: {error}"))),
     };
-    let (public, private) = (file("pub-key")?, file("priv-key")?);
+    let public = file("pub-key")?;
+    let private = file("priv-key")?;
     let method = key::method(set("sign-method").unwrap_or_default())
         .ok_or_else(|| problem("auth: invalid auth signature method".to_owned()))?;
     let unknown = given.keys().filter(|name| !OPTIONS.contains(name));

@@ -89,7 +89,8 @@ mod tests {
 
     #[test]
     fn hashes_have_the_format_of_go_and_a_new_salt() {
-        let (one, other) = (hash("secret", 5).unwrap(), hash("secret", 5).unwrap());
+        let one = hash("secret", 5).unwrap();
+        let other = hash("secret", 5).unwrap();
         assert!(one.starts_with("$2a$05$") && one.len() == 60, "{one}");
         assert_ne!(one, other);
         assert!(matches("secret", one.as_bytes()) && !matches("Secret", one.as_bytes()));

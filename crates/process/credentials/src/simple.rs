@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn prefixes_have_sixteen_letters_and_differ() {
-        let (one, other) = (prefix(), prefix());
+        let one = prefix();
+        let other = prefix();
         assert_eq!((one.len(), other.len()), (16, 16));
         assert!(one.chars().all(|c| c.is_ascii_alphabetic()), "{one}");
         assert_ne!(one, other);

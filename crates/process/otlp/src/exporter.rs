@@ -139,7 +139,8 @@ impl Collector {
             .enable_all()
             .max_blocking_threads(1)
             .build()?;
-        let (handle, (running, ended)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (running, ended) = oneshot::channel();
         // The runtime also runs between batches, so that it notices when the collector closes the connection.
         thread::Builder::new()
             .name("traces".into())

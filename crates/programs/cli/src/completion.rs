@@ -30,7 +30,8 @@ pub(crate) fn print(program: clap::Command, args: &[String]) -> Result<(), Failu
 }
 
 fn script(mut program: clap::Command, shell: Shell) -> String {
-    let (name, mut script) = (program.get_name().to_string(), Vec::new());
+    let name = program.get_name().to_string();
+    let mut script = Vec::new();
     clap_complete::generate(shell, &mut program, name, &mut script);
     let script = String::from_utf8_lossy(&script);
     match shell {

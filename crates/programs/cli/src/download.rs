@@ -27,9 +27,11 @@ pub(crate) async fn fetch(
 ) -> Result<(u64, String), Failure> {
     // The stream ends with a 32-byte hash of everything before it. We hold the latest 32 bytes back in `tail`, so that
     // this hash isn't fed into our own `digest`.
-    let (mut digest, mut tail) = (Sha256::new(), Vec::new());
+    let mut digest = Sha256::new();
+    let mut tail = Vec::new();
     let mut stream = request(client).await?;
-    let (mut size, mut version) = (0u64, String::new());
+    let mut size = 0u64;
+    let mut version = String::new();
     let mut progress = Progress::of_bytes("saving", 0);
     while let Some(answer) = stream.next().await? {
         let chunk: pb::SnapshotResponse = decode(&answer)?;

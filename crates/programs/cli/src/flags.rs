@@ -370,7 +370,8 @@ impl Tool {
                 command.path.len() > words.len() && pairs.all(|(name, word)| name.starts_with(word))
             })
         };
-        let (mut words, mut rest) = (Vec::new(), Vec::new());
+        let mut words = Vec::new();
+        let mut rest = Vec::new();
         let mut line = line.iter().map(String::as_str);
         while is_open(&words) {
             let Some(arg) = line.next() else { break };
@@ -524,7 +525,8 @@ impl Tool {
     }
 
     fn subcommand(&self, program: &str, is_page: bool, command: &Command) -> clap::Command {
-        let (path, examples) = (command.path.join(" "), self.examples(program, command.path));
+        let path = command.path.join(" ");
+        let examples = self.examples(program, command.path);
         // The help of `mainstay` itself has no room for the client's options.
         let options = if program == crate::OWN_NAME {
             "options"
@@ -578,7 +580,8 @@ pub(crate) const LEASE_TIP: &str = "'lease grant 60' prints the ID of a lease of
 
 /// The key and the range end that `--prefix`, `--from-key` and a second argument select.
 pub(crate) fn key_range(parsed: &Parsed, key: &str) -> Result<(bytes::Bytes, bytes::Bytes), Failure> {
-    let (prefix, from_key) = (parsed.is("prefix"), parsed.is("from-key"));
+    let prefix = parsed.is("prefix");
+    let from_key = parsed.is("from-key");
     if prefix && from_key {
         return Err(Failure::bad_args(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",

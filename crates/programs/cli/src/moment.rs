@@ -40,7 +40,8 @@ pub(crate) fn parse(parsed: &Parsed) -> Result<Option<Moment>, Failure> {
     if let Some(other) = given.next() {
         return Err(Failure::bad_args(format!("give either --{name} or --{other}")));
     }
-    let (text, now) = (parsed.text(name), backup::now());
+    let text = parsed.text(name);
+    let now = backup::now();
     let moment = match (name, text.parse()) {
         ("at", _) => Moment::parse(text, now).map_err(|error| Failure::bad_args(error.to_string()))?,
         ("before-change", _) => Moment::BeforeChange(text.into()),

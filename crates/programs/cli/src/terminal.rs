@@ -34,7 +34,8 @@ pub(crate) fn paint_for(stream: Stream, style: Style, text: impl Display) -> Str
 /// Breaks text at spaces so that it fits in `width` columns, given that each line starts at column `indent`. The first
 /// line is returned without its indentation.
 pub(crate) fn wrap(text: &str, indent: usize, width: usize) -> String {
-    let (mut wrapped, mut column) = (String::new(), indent);
+    let mut wrapped = String::new();
+    let mut column = indent;
     for word in screen::one_line(text).split(' ') {
         let length = word.chars().count();
         if column > indent && column + 1 + length > width {

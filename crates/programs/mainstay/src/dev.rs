@@ -177,7 +177,8 @@ struct Journal {
 
 impl Journal {
     fn start(dir: &Path) -> io::Result<Journal> {
-        let (server, password_file) = (local_postgres::Server::start()?, dir.join("journal-password"));
+        let server = local_postgres::Server::start()?;
+        let password_file = dir.join("journal-password");
         let mut file = fs::File::options()
             .write(true)
             .create_new(true)
@@ -259,8 +260,11 @@ impl Cluster {
                     ))
                 })?;
             }
-            let (client, peer, name) = (client(member), peer(member), format!("m{member}"));
-            let (data, log) = (self.dir.join(&name), self.dir.join(format!("{name}.log")));
+            let client = client(member);
+            let peer = peer(member);
+            let name = format!("m{member}");
+            let data = self.dir.join(&name);
+            let log = self.dir.join(format!("{name}.log"));
             let mut command = Command::new(std::env::current_exe()?);
             command
                 .arg("server")
@@ -324,7 +328,8 @@ impl Cluster {
 
     /// A message that tells the user whether the cluster still has a quorum, and how to reach it.
     fn state(&self) -> String {
-        let (running, members) = (self.running.len(), usize::from(self.members));
+        let running = self.running.len();
+        let members = usize::from(self.members);
         if self.journal.is_some() && running == 0 {
             return "No member is running, but the journal has all the data.".to_owned();
         }

@@ -94,7 +94,8 @@ fn prepare_members(matches: &ArgMatches) -> Result<(), String> {
             .into(),
         tls_dir: text("tls-dir"),
     };
-    let (resource, name) = ("configmaps", text("member-list"));
+    let resource = "configmaps";
+    let name = text("member-list");
     let list = name.as_deref().map(|name| Object { resource, name });
     let old = list
         .as_ref()

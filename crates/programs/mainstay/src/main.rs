@@ -239,7 +239,8 @@ fn parts() -> Command {
 /// The template of `mainstay --help`. clap can't group subcommands under headings by itself.
 fn help_page() -> String {
     let styles = Styles::styled();
-    let (heading, literal) = (styles.get_header(), styles.get_literal());
+    let heading = styles.get_header();
+    let literal = styles.get_literal();
     let mut page = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (task, commands) in TASKS {
         page += &format!("\n{heading}{task}:{heading:#}\n");

@@ -66,7 +66,8 @@ fn describe(command: &Command, path: &str, out: &mut String) {
 #[test]
 fn the_page_of_commands_is_up_to_date() {
     let mut page = HEAD.to_owned();
-    let (parts, client) = (super::parts(), cli::client_commands());
+    let parts = super::parts();
+    let client = cli::client_commands();
     let rows: String = client.get_arguments().filter_map(row).collect();
     page += &format!(
         "\n## Options for connecting\n\nEvery command that talks to a cluster accepts these flags:\n\n{TABLE}{rows}"

@@ -67,7 +67,8 @@ fn validate(discovery: &Discovery<'_>, endpoints: &[String]) -> Result<(Vec<Stri
         .enable_all()
         .build()
         .map_err(|error| format!("{error}\n"))?;
-    let (mut good, mut errors) = (Vec::new(), Vec::new());
+    let mut good = Vec::new();
+    let mut errors = Vec::new();
     for endpoint in endpoints {
         if !endpoint.starts_with("https://") {
             errors.push(format!("{} is insecure", quote(endpoint)));

@@ -80,7 +80,8 @@ pub fn compare(old: History<'_>, new: History<'_>) -> Result<Comparison, Error> 
     };
     let mut old = old.rows.cursor(schema::KEY.as_bytes(), Wait::Block)?;
     let mut new = new.rows.cursor(schema::KEY.as_bytes(), Wait::Block)?;
-    let (mut old_row, mut new_row) = (old.first()?, new.first()?);
+    let mut old_row = old.first()?;
+    let mut new_row = new.first()?;
     loop {
         let (side, (at, value)) = match (&old_row, &new_row) {
             (Some(old), Some(new)) => (old.cmp(new), old.min(new)),
@@ -176,7 +177,8 @@ fn compare_auth(old: &Snapshot, new: &Snapshot) -> Result<Comparison, Error> {
     let mut differs = schema::auth_enabled(old)? && !schema::auth_enabled(new)?;
     let mut missing = differs.then(|| unknown("command", b"auth enable"));
     for (kind, bucket) in [("user", schema::AUTH_USERS), ("role", schema::AUTH_ROLES)] {
-        let (old, new) = (old.rows(bucket)?, new.rows(bucket)?);
+        let old = old.rows(bucket)?;
+        let new = new.rows(bucket)?;
         differs |= old != new;
         let only_old = old.iter().find(|row| new.binary_search(row).is_err());
         missing = missing.or(only_old.map(|(name, _)| unknown(kind, name)));

@@ -61,7 +61,8 @@ impl Folder {
         let time = gocompat::zap::timestamp(UNIX_EPOCH + Duration::from_millis(unix_ms));
         let time: String = time.matches(char::is_numeric).take(TIME_DIGITS).collect();
         let first = format!("{}-{time:0>TIME_DIGITS$}", reason.prefix());
-        let (mut name, mut number) = (first.clone(), 1u64);
+        let mut name = first.clone();
+        let mut number = 1u64;
         loop {
             let folder = Folder::at(&data_dir.join(&name), wal_dir).expect("we can read our own names");
             if disk.metadata(&folder.path)?.is_none() && disk.metadata(&folder.wal)?.is_none() {
@@ -125,7 +126,8 @@ impl Folder {
     pub fn copy_data_file(&self, disk: &dyn Disk, rows: &bbolt::Snapshot) -> io::Result<()> {
         let copy = || {
             self.write_record(disk, Extent::of_rows(rows))?;
-            let (file, mut offset) = (disk.open(&self.path.join("db"), Open::CreateNew)?, 0);
+            let file = disk.open(&self.path.join("db"), Open::CreateNew)?;
+            let mut offset = 0;
             for chunk in rows.stream().into_chunks() {
                 let chunk = chunk?;
                 file.write_at(&chunk, offset)?;
@@ -190,8 +192,10 @@ impl Folder {
 }
 
 fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
-    let (from, to) = (disk.open(from, Open::Read)?, disk.open(to, Open::CreateNew)?);
-    let (mut buffer, mut offset) = (vec![0; 1 << 20], 0);
+    let from = disk.open(from, Open::Read)?;
+    let to = disk.open(to, Open::CreateNew)?;
+    let mut buffer = vec![0; 1 << 20];
+    let mut offset = 0;
     loop {
         match from.read_at(&mut buffer, offset)? {
             0 => return to.sync_all(),

@@ -30,7 +30,8 @@ pub struct Kept {
 ///
 /// If one of the member's directories exists but can't be listed. That doesn't mean that there are no copies.
 pub fn list(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> io::Result<Vec<Kept>> {
-    let (snap_dir, default_wal_dir) = (data_dir.join("member/snap"), data_dir.join("member/wal"));
+    let snap_dir = data_dir.join("member/snap");
+    let default_wal_dir = data_dir.join("member/wal");
     let mut copies = Vec::new();
     for dir in [data_dir, &snap_dir, wal_dir.unwrap_or(&default_wal_dir)] {
         let entries = match disk.list(dir) {

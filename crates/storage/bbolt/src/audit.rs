@@ -23,7 +23,8 @@ pub(crate) struct Audit {
 impl Audit {
     /// Collects the checksums, which takes a read of all branches.
     pub(crate) fn new(snapshot: &Snapshot) -> Result<Audit, Error> {
-        let (pager, meta) = (&snapshot.pin.inner.pager, &snapshot.pin.state.meta);
+        let pager = &snapshot.pin.inner.pager;
+        let meta = &snapshot.pin.state.meta;
         let mut audit = Audit::default();
         // Each link comes with its distance from the leaves. That is unknown in the top-level tree, whose leaves we
         // have to read because they lead to the buckets.
@@ -68,7 +69,8 @@ impl Audit {
         if self.total == 0 {
             return Ok(());
         }
-        let (pager, meta) = (&snapshot.pin.inner.pager, snapshot.pin.state.meta);
+        let pager = &snapshot.pin.inner.pager;
+        let meta = snapshot.pin.state.meta;
         // Walk the tree to find out which page it was. The pager remembers that.
         Checker::new(pager, meta, &mut |_| ()).run_on_tree();
         let unknown = || pager.corrupt(meta.root.id, "a page below it was read with a wrong checksum");
@@ -77,7 +79,8 @@ impl Audit {
 }
 
 fn height_of(snapshot: &Snapshot, mut link: Link) -> Result<usize, Error> {
-    let (pager, meta) = (&snapshot.pin.inner.pager, &snapshot.pin.state.meta);
+    let pager = &snapshot.pin.inner.pager;
+    let meta = &snapshot.pin.state.meta;
     for height in 0..=DEPTH_MAX {
         let page = pager.peek(link, meta.high_water)?;
         if page.is_leaf() {

@@ -377,7 +377,8 @@ impl Db {
     /// Returns [`Error::Displaced`] if the file is gone or its content has changed. An I/O error during the check
     /// proves nothing either way. An invalid or unreadable meta page only counts as [`Db::damage`].
     pub fn check_in_place(&self, path: &Path) -> Result<(), Error> {
-        let (file, own) = (&*self.inner.pager.file, lock(&self.inner.current).state.meta);
+        let file = &*self.inner.pager.file;
+        let own = lock(&self.inner.current).state.meta;
         let page_bytes = self.inner.pager.page_size as u64;
         // An I/O error counts as finding what we expect.
         let [first, second] = [0, page_bytes].map(|at| {
@@ -605,7 +606,8 @@ impl Inner {
         let slot = meta.txid % 2;
         let at = slot * self.pager.page_size as u64;
         let before = FoundMeta::read(file, at);
-        let (mut page, stamp) = (meta.encode(slot), self.next_stamp.load(Ordering::Acquire));
+        let mut page = meta.encode(slot);
+        let stamp = self.next_stamp.load(Ordering::Acquire);
         if let Some(stamp) = NonZeroU64::new(stamp) {
             write_stamp(&mut page, stamp);
         }
@@ -815,7 +817,8 @@ mod tests {
         let open = || Db::open(&disk, Path::new("/db"), Options::default()).unwrap();
         let mut batch = Batch::new();
         batch.create_bucket(b"b");
-        let (db, stamp) = (open(), NonZeroU64::new(7));
+        let db = open();
+        let stamp = NonZeroU64::new(7);
         db.set_stamp(stamp);
         assert_eq!(db.stamp(), None);
         db.commit(&batch).unwrap();

@@ -73,7 +73,8 @@ impl Meta {
         if read_u64(page, 72) != fnv1a(&page[HEADER_BYTES..72]) {
             return Err("wrong checksum");
         }
-        let (freelist, seal) = (read_u64(page, 48), read_seal(page));
+        let freelist = read_u64(page, 48);
+        let seal = read_seal(page);
         Ok(Meta {
             page_size: read_u32(page, 24),
             root: Link {

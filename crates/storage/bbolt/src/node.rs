@@ -105,7 +105,9 @@ impl Leaf {
             ..Leaf::default()
         };
         leaf.elements.reserve(page.len() + to - from);
-        let (mut at, mut changed, mut inserted) = (0, false, false);
+        let mut at = 0;
+        let mut changed = false;
+        let mut inserted = false;
         for (index, op) in ops.iter().enumerate().take(to).skip(from) {
             if op.rewrite {
                 leaf.pack = true;
@@ -243,7 +245,8 @@ impl Leaf {
                     (op.flags, op.key.len())
                 }
                 source => {
-                    let (old, at) = (&self.pages[source as usize], element.at as usize);
+                    let old = &self.pages[source as usize];
+                    let at = element.at as usize;
                     let both = old.key_and_value(at);
                     page[data..data + both.len()].copy_from_slice(both);
                     (old.flags(at), old.sizes(at).0)
@@ -355,7 +358,8 @@ impl Node {
         match self {
             Node::Leaf(leaf) => {
                 let seal = SEAL_BYTES * usize::from(leaf.has_buckets(&leaf.elements, ops));
-                let (size, count) = (|at: usize| leaf.elements[at].size + seal, leaf.elements.len());
+                let size = |at: usize| leaf.elements[at].size + seal;
+                let count = leaf.elements.len();
                 let fill = match leaf.pack {
                     true => Fill::Pack,
                     false => Fill::new(leaf.append),
@@ -364,7 +368,8 @@ impl Node {
             }
             Node::Branch(branch) => {
                 let size = |at: usize| branch.children[at].size() + SEAL_BYTES;
-                let (count, fill) = (branch.children.len(), Fill::new(branch.append));
+                let count = branch.children.len();
+                let fill = Fill::new(branch.append);
                 cuts(
                     size,
                     count,
@@ -463,7 +468,8 @@ fn cuts(
         }
     };
     let mut ends = Vec::new();
-    let (mut start, mut bytes) = (0, HEADER_BYTES);
+    let mut start = 0;
+    let mut bytes = HEADER_BYTES;
     for at in 0..count {
         let next = size(at);
         let full = bytes >= enough || bytes + next > limit;

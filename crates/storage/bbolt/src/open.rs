@@ -272,7 +272,8 @@ pub(crate) fn read_freelist(pager: &Pager, id: u64, high_water: u64) -> Result<(
     if read_u64(&page, 0) != id || read_u16(&page, 8) != FREELIST {
         return Err(pager.corrupt(id, "it is not the freelist that the meta page names"));
     }
-    let (mut count, mut from) = (u64::from(read_u16(&page, 10)), HEADER_BYTES);
+    let mut count = u64::from(read_u16(&page, 10));
+    let mut from = HEADER_BYTES;
     if count == 0xFFFF {
         (count, from) = (read_u64(&page, from), from + 8);
     }

@@ -286,7 +286,8 @@ impl Page {
     /// Searches for `key`, starting at element `from`. Returns `Ok` with its index, or `Err` with the index where it
     /// would be inserted.
     pub(crate) fn search(&self, from: usize, key: &[u8]) -> Result<usize, usize> {
-        let (mut low, mut high) = (from, self.count);
+        let mut low = from;
+        let mut high = self.count;
         while low < high {
             let middle = low + (high - low) / 2;
             match self.key(middle).cmp(key) {

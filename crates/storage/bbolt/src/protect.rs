@@ -52,7 +52,8 @@ impl Protect {
         let mut writer = inner.writer()?;
         writer.may_vouch = true;
         let snapshot = self.db.snapshot();
-        let (before, mut reads_left) = (snapshot.pin.state.meta, pages_max);
+        let before = snapshot.pin.state.meta;
+        let mut reads_left = pages_max;
         inner.write_state(&mut writer, &snapshot, |space| {
             let mut step = Step {
                 edit: Edit::new(&inner.pager, before.high_water, space),
@@ -83,7 +84,8 @@ impl Step<'_> {
         if self.skips(root) {
             return Ok(root);
         }
-        let (page, mut children) = (self.edit.load(root)?, Vec::new());
+        let page = self.edit.load(root)?;
+        let mut children = Vec::new();
         let key = bytes::Bytes::new();
         self.page(Child { key, link: root }, &page, depth, &mut children)?;
         Ok(self.edit.root_above(children))
@@ -91,7 +93,8 @@ impl Step<'_> {
 
     /// Appends what takes the place of `child` to `out`. A branch may have to be split to make room for its trailer.
     fn page(&mut self, child: Child, page: &Page, depth: usize, out: &mut Vec<Child>) -> Result<(), Error> {
-        let (pager, id) = (self.edit.pager, child.link.id);
+        let pager = self.edit.pager;
+        let id = child.link.id;
         if depth > DEPTH_MAX {
             return Err(pager.corrupt(id, "deeper than a tree can be"));
         }
@@ -125,7 +128,8 @@ impl Step<'_> {
     }
 
     fn buckets(&mut self, id: u64, page: &Page, depth: usize, out: &mut Vec<Child>) -> Result<(), Error> {
-        let (pager, mut headers) = (self.edit.pager, Vec::new());
+        let pager = self.edit.pager;
+        let mut headers = Vec::new();
         for at in (0..page.len()).filter(|at| page.is_bucket(*at)) {
             let bucket = page.bucket(at, self.edit.high_water);
             if let (BucketRoot::Tree(root), sequence) = bucket.map_err(|what| pager.corrupt(id, what))? {

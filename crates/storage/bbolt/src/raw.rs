@@ -204,7 +204,8 @@ impl RawPage {
 
     /// The page numbers in a freelist page.
     pub fn free_pages(&self) -> Result<Vec<u64>, PageError> {
-        let (mut count, mut from) = (u64::from(self.header().count), HEADER_BYTES);
+        let mut count = u64::from(self.header().count);
+        let mut from = HEADER_BYTES;
         if count == 0xFFFF {
             (count, from) = (read_u64(&self.bytes, from), from + 8);
         }
@@ -231,10 +232,8 @@ impl RawPage {
         let mut bytes = vec![0; HEADER_BYTES + ELEMENT_BYTES * kept.len()];
         for (to, at) in kept.iter().enumerate() {
             let element = self.element(*at)?;
-            let (from, to) = (
-                HEADER_BYTES + ELEMENT_BYTES * at,
-                HEADER_BYTES + ELEMENT_BYTES * to,
-            );
+            let from = HEADER_BYTES + ELEMENT_BYTES * at;
+            let to = HEADER_BYTES + ELEMENT_BYTES * to;
             let position = (bytes.len() - to) as u32;
             // Copy the element header as it is, and then update only the offset of the element's data.
             bytes[to..to + ELEMENT_BYTES].copy_from_slice(&self.bytes[from..from + ELEMENT_BYTES]);
@@ -483,7 +482,8 @@ impl RawFile {
     /// Writes a page at the position given by the page number in its header, and syncs the file. The page must not
     /// extend beyond the end of the file.
     pub fn write(&self, page: &RawPage) -> Result<(), PageError> {
-        let (id, pages) = (page.header().id, page.bytes.len() as u64 / self.page_size);
+        let id = page.header().id;
+        let pages = page.bytes.len() as u64 / self.page_size;
         if id >= self.pages || pages > self.pages - id {
             return Err(PageError::PastEnd(id.saturating_add(pages)));
         }
@@ -503,7 +503,8 @@ impl RawFile {
 /// stored freelist.
 pub fn store_freelist(disk: &Arc<dyn Disk>, path: &Path) -> Result<(), Error> {
     let opened = open(disk, path, &Options::default())?;
-    let (pager, before) = (&opened.pager, opened.meta);
+    let pager = &opened.pager;
+    let before = opened.meta;
     let reached = free_pages::reached(pager, &before)?;
     let free: Vec<u64> = (2..before.high_water)
         .filter(|id| !reached.contains(*id))

@@ -32,7 +32,8 @@ impl Scrub {
                 }
             }
         }
-        let (top, mut unlimited) = (snapshot.pin.state.meta.root, u64::MAX);
+        let top = snapshot.pin.state.meta.root;
+        let mut unlimited = u64::MAX;
         visit(snapshot, top, &[], &mut unlimited, 0).map(|_| true)
     }
 }

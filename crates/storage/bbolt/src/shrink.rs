@@ -151,10 +151,12 @@ impl Shrink {
     /// Zeroes up to `pages_max` free pages and returns the next stage. etcd's defragmentation leaves no deleted values
     /// in the file, so ours shouldn't either.
     fn erase(&self, from: u64, pages_max: u64) -> Result<Stage, Error> {
-        let (writer, pager) = (self.db.inner.writer()?, &self.db.inner.pager);
+        let writer = self.db.inner.writer()?;
+        let pager = &self.db.inner.pager;
         let page_bytes = pager.page_size as u64;
         let mut free = (from..writer.file_bytes / page_bytes).filter(|id| writer.space.is_reusable(*id));
-        let (zeros, mut content) = (vec![0; pager.page_size], vec![0; pager.page_size]);
+        let zeros = vec![0; pager.page_size];
+        let mut content = vec![0; pager.page_size];
         for id in free.by_ref().take(pages_max.max(1) as usize) {
             if !pager.try_read(&mut content, id * page_bytes) || content != zeros {
                 let written = pager.file.write_at(&zeros, id * page_bytes);
@@ -361,7 +363,8 @@ impl<'a> Step<'a> {
     /// The number of pages that the group's single-page leaves would occupy after merging.
     fn merged_pages(&self, group: &Group) -> usize {
         let page_bytes = self.snapshot.pin.inner.pager.page_size;
-        let (mut pages, mut free) = (0, 0);
+        let mut pages = 0;
+        let mut free = 0;
         for leaf in group.leaves.iter().filter(|leaf| leaf.pages == 1) {
             for at in 0..leaf.page.len() {
                 let (key, value) = leaf.page.sizes(at);

@@ -201,7 +201,8 @@ impl Snapshot {
     /// Lists the free pages of this state in ascending order. They come from the stored freelist if there is one, and
     /// otherwise from a walk of the whole tree.
     pub fn free_pages(&self) -> Result<Vec<u64>, Error> {
-        let (pager, meta) = (&self.pin.inner.pager, &self.pin.state.meta);
+        let pager = &self.pin.inner.pager;
+        let meta = &self.pin.state.meta;
         if let Some(id) = meta.freelist {
             let (mut free, _) = read_freelist(pager, id, meta.high_water)?;
             free.sort_unstable();

@@ -222,7 +222,8 @@ impl Space {
 
     /// The number of pages below `limit` that can be allocated now.
     pub(crate) fn reusable_below(&self, limit: u64) -> u64 {
-        let (whole, rest) = ((limit / 64) as usize, limit % 64);
+        let whole = (limit / 64) as usize;
+        let rest = limit % 64;
         let words = &self.free.words[..whole.min(self.free.words.len())];
         let last = self
             .free

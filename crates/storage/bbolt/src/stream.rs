@@ -79,7 +79,8 @@ impl Stream {
 
     /// The next chunk of at most 64 KiB, or `None` at the end.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, Error> {
-        let (meta, page_bytes) = (self.meta, u64::from(self.meta.page_size));
+        let meta = self.meta;
+        let page_bytes = u64::from(self.meta.page_size);
         let chunk: Bytes = match self.offset {
             0 => meta.encode(0).into(),
             offset if offset == page_bytes => {
@@ -105,17 +106,21 @@ impl Stream {
 
     /// Reads a chunk from the file, and more if it would end in the middle of a run that has to be verified.
     fn read_pages(&mut self) -> Result<Bytes, Error> {
-        let (snapshot, offset) = (&self.snapshot, self.offset);
-        let (pager, high_water) = (&snapshot.pin.inner.pager, snapshot.pin.state.meta.high_water);
+        let snapshot = &self.snapshot;
+        let offset = self.offset;
+        let pager = &snapshot.pin.inner.pager;
+        let high_water = snapshot.pin.state.meta.high_water;
         let audit = match &mut self.audit {
             Some(audit) => audit,
             none => none.insert(Box::new(Audit::new(snapshot)?)),
         };
         let mut bytes = vec![0; CHUNK_BYTES.min(snapshot.size() - offset) as usize];
         pager.read(&mut bytes, offset, Wait::Block)?;
-        let (mut runs, mut at) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut at = 0;
         while at < bytes.len() {
-            let (id, from) = ((offset + at as u64) / pager.page_size as u64, at);
+            let id = (offset + at as u64) / pager.page_size as u64;
+            let from = at;
             at += pager.page_size;
             if audit.expects(id) {
                 at = from + pager.pages_in_run(id, &bytes[from..], high_water)? as usize * pager.page_size;

@@ -101,7 +101,8 @@ impl<'a> Edit<'a> {
         if let Node::Leaf(leaf) = &node
             && leaf.is_inlineable(ops, self.pager.page_size)
         {
-            let (value, seal) = (leaf.encode_inline(ops, sequence), Seal::None);
+            let value = leaf.encode_inline(ops, sequence);
+            let seal = Seal::None;
             return Ok(Some(Header { value, seal }));
         }
         Ok(Some(Header::of_tree(self.write_root(&node, ops), sequence)))
@@ -142,7 +143,8 @@ impl<'a> Edit<'a> {
     }
 
     fn root_node(&mut self, root: Link, ops: &[Op]) -> Result<Changed, Error> {
-        let (id, page) = (root.id, self.load(root)?);
+        let id = root.id;
+        let page = self.load(root)?;
         if page.is_leaf() {
             let Some(node) = self.merge_leaf(&page, ops, 0, ops.len())? else {
                 return Ok(Changed::Unchanged);
@@ -189,7 +191,8 @@ impl<'a> Edit<'a> {
     ) -> Result<Option<Vec<Piece>>, Error> {
         let mut pieces: Vec<Piece> = Vec::with_capacity(page.len());
         let mut changed = false;
-        let (mut child, mut op) = (0, from);
+        let mut child = 0;
+        let mut op = from;
         while op < to {
             let target = page.child_for(ops[op].key);
             let end = if target + 1 < page.len() {
@@ -277,7 +280,8 @@ impl<'a> Edit<'a> {
             {
                 let right = out.pop().expect("two pieces");
                 let left = out.pop().expect("two pieces");
-                let (right, mut left) = (self.node_of(right)?, self.node_of(left)?);
+                let right = self.node_of(right)?;
+                let mut left = self.node_of(left)?;
                 if !left.join(right) {
                     return Err(self.pager.corrupt(parent, "a branch and a leaf under one parent"));
                 }

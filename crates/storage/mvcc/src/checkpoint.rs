@@ -100,7 +100,8 @@ pub fn write_checkpoint(
         encode_varint(revision.0 as u64, &mut block);
     }
     end_block(&mut block)?;
-    let (reader, mut previous) = (view.reader(), Vec::new());
+    let reader = view.reader();
+    let mut previous = Vec::new();
     view.index.try_for_rows(|key, row| {
         let shared = common_len(&previous, key);
         previous.truncate(shared);
@@ -223,7 +224,8 @@ impl Blocks<'_> {
                 .read_exact(&mut bytes)
                 .map(|()| u32::from_le_bytes(bytes))
         };
-        let (len, expected) = (number()?, number()?);
+        let len = number()?;
+        let expected = number()?;
         self.payload.clear();
         // The buffer only grows as data arrives, so a damaged length can't allocate more than the file's size.
         self.input.take(len.into()).read_to_end(&mut self.payload)?;
@@ -249,9 +251,11 @@ impl Rows {
     /// Takes one row from `rest`. Returns `None` if it is malformed or out of order.
     fn take(&mut self, rest: &mut &[u8], newest: Revision) -> Option<()> {
         let number = |rest: &mut &[u8]| decode_varint(rest).ok();
-        let (shared, len) = (number(rest)? as usize, number(rest)? as usize);
+        let shared = number(rest)? as usize;
+        let len = number(rest)? as usize;
         let suffix = rest.split_off(..len)?;
-        let (flags, main) = (number(rest)?, Revision(number(rest)? as i64));
+        let flags = number(rest)?;
+        let main = Revision(number(rest)? as i64);
         let row = Row {
             main,
             sub: u32::try_from(flags / 4).ok()?,

@@ -94,9 +94,12 @@ impl CompactionScan {
         }
         let mut cursor = self.db.cursor(KEY.as_bytes(), Wait::Block)?;
         let mut next = cursor.seek(&progress.from.to_bytes())?;
-        let (mut from, mut passed, mut rows) = (progress.from, progress.passed, 0);
+        let mut from = progress.from;
+        let mut passed = progress.passed;
+        let mut rows = 0;
         let mut hasher = progress.hasher.clone();
-        let (mut deleted, mut copies) = (Vec::new(), BytesMut::with_capacity(16 << 10));
+        let mut deleted = Vec::new();
+        let mut copies = BytesMut::with_capacity(16 << 10);
         while let Some((key, value)) = next.take() {
             let at = RevKey::decode(&key)?;
             if at.rev.main > progress.at {

@@ -228,7 +228,8 @@ fn read(
         return Ok(Some(vec![reader.record(one.info.modified, wait)?]));
     }
     let mut kvs = vec![Bytes::new(); found.len()];
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     let fits = reader.visit_records(&revisions(found), options.keys_only, wait, |position, kv| {
         count += 1;
         bytes += kv.len();

@@ -213,7 +213,8 @@ impl Reader<'_> {
         }
         in_file.sort_unstable();
         let rows: Vec<[u8; 17]> = in_file.iter().map(|(rev, _)| rev.to_bytes()).collect();
-        let (mut found, mut continues) = (0, Ok::<bool, Error>(true));
+        let mut found = 0;
+        let mut continues = Ok::<bool, Error>(true);
         self.db
             .get_many(KEY.as_bytes(), &rows, wait, |at, record, offset| {
                 if at != found {

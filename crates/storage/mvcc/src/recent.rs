@@ -156,7 +156,8 @@ impl RecentWriter {
 
     /// Adds a revision, which must be newer than all others.
     pub(crate) fn push(&mut self, key: RevKey, record: Bytes) {
-        let (Rev { main, sub }, min) = (key.rev, self.next_min);
+        let Rev { main, sub } = key.rev;
+        let min = self.next_min;
         assert!(
             key.rev >= min,
             "revision {main}.{sub} exists already: the next one is {}.{} or higher",
@@ -244,7 +245,8 @@ mod tests {
 
     #[test]
     fn large_records_are_found_and_do_not_stay_in_memory() {
-        let (mut writer, record) = (RecentWriter::new(Revision::ZERO), Bytes::from(vec![0; 1 << 20]));
+        let mut writer = RecentWriter::new(Revision::ZERO);
+        let record = Bytes::from(vec![0; 1 << 20]);
         for main in 1..=200 {
             writer.push(key(main, 0), record.clone());
         }

@@ -42,7 +42,8 @@ pub(crate) fn restore(db: &Snapshot, checkpoint: Option<Checkpoint>) -> Result<R
         index.compact(&[], compact_revision, usize::MAX);
     }
     let mut builder = IndexBuilder::on(index);
-    let (mut last, mut scanned_bytes) = (header.revision.max(Revision(1)), 0);
+    let mut last = header.revision.max(Revision(1));
+    let mut scanned_bytes = 0;
     let mut cursor = db.cursor(KEY.as_bytes(), Wait::Block)?;
     let mut next = cursor.seek(&Rev::new(header.revision + 1, 0).to_bytes())?;
     while let Some((row_key, value)) = next {
@@ -125,7 +126,8 @@ pub fn verify_rows(view: &View, from: Rev, until: Revision) -> Result<Option<Rev
     let finished = schema::compactions(&view.db)?.finished;
     let is_compacted = finished.unwrap_or(Revision(-1)) >= view.compact_revision;
     let mut cursor = view.db.cursor(KEY.as_bytes(), Wait::Block)?;
-    let (mut next, mut bytes) = (cursor.seek(&from.to_bytes())?, 0);
+    let mut next = cursor.seek(&from.to_bytes())?;
+    let mut bytes = 0;
     while let Some((row_key, value)) = next {
         let at = RevKey::decode(&row_key)?;
         let main = at.rev.main;

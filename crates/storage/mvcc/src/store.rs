@@ -365,7 +365,8 @@ impl Store {
         if !written && !advanced {
             return None;
         }
-        let (revision, consistent) = (self.revision, self.consistent);
+        let revision = self.revision;
+        let consistent = self.consistent;
         let pending = std::mem::take(&mut self.pending);
         self.bytes_since_checkpoint += pending.bytes as u64 + pending.ops as u64 * ROW_COST;
         let job = CommitJob::new(

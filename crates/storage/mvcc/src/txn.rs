@@ -160,7 +160,8 @@ impl<'a> WriteTxn<'a> {
             pending,
             ..
         } = &mut *self.store;
-        let (range, mut deleted) = (KeyRange::new(key, range_end), Deleted::default());
+        let range = KeyRange::new(key, range_end);
+        let mut deleted = Deleted::default();
         if !range_end.is_empty() {
             events.reserve(index.count(range, Revision::MAX) as usize);
         }

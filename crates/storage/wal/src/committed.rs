@@ -49,7 +49,8 @@ impl CommittedReader {
     /// too (Raft paper, 5.3). Returns `None` if any of the entries is not in the WAL, because it was purged or because
     /// the member received a snapshot instead. Segments that were set aside as damaged are read as far as possible.
     pub fn read(&mut self, first: LogIndex, last: (LogIndex, Term)) -> Result<Option<Entries>, Error> {
-        let (disk, dir) = (&*self.disk, self.dir.clone());
+        let disk = &*self.disk;
+        let dir = self.dir.clone();
         let bookmark = self.bookmark.take().filter(|(index, _)| *index <= first);
         let resumed = bookmark.and_then(|(_, at)| Records::open_at(disk, &dir, &at).ok());
         let records = match resumed.map_or_else(|| Records::open_from(disk, &dir, first), Ok) {
@@ -90,8 +91,12 @@ fn find_runs(
     first: LogIndex,
     last: (LogIndex, Term),
 ) -> Result<Option<(Position, Vec<Run>)>, Error> {
-    let (mut start, mut runs, mut end, mut received) = (None, Vec::<Run>::new(), LogIndex::ZERO, None);
-    let (mut number, mut found) = (0, None);
+    let mut start = None;
+    let mut runs = Vec::<Run>::new();
+    let mut end = LogIndex::ZERO;
+    let mut received = None;
+    let mut number = 0;
+    let mut found = None;
     loop {
         let crc = records.crc();
         let next = records.next().and_then(|located| {
@@ -124,7 +129,8 @@ fn find_runs(
                 if entry.index != end.saturating_add(1)
                     || runs.last().is_none_or(|run| run.term != entry.term)
                 {
-                    let (first, term) = (entry.index, entry.term);
+                    let first = entry.index;
+                    let term = entry.term;
                     runs.push(Run { first, term, number });
                 }
                 (end, number) = (entry.index, number + 1);
@@ -156,11 +162,15 @@ mod tests {
     fn replaced_entries_and_those_before_a_received_snapshot_are_never_read() {
         for seed in 0..100 {
             let mut random = fastrand::Rng::with_seed(seed);
-            let (disk, dir) = (disk::mem::MemDisk::new().shared(), PathBuf::from("/wal"));
+            let disk = disk::mem::MemDisk::new().shared();
+            let dir = PathBuf::from("/wal");
             let mut wal = Wal::create(&disk, &dir, b"").unwrap();
             let mut reader = CommittedReader::new(disk, dir);
             // `log` models the raft log: `log[index]` is the term of that entry, and the round in which it was written.
-            let (mut log, mut term, mut commit, mut received) = (vec![(Term(0), 0)], Term(1), 0, 0);
+            let mut log = vec![(Term(0), 0)];
+            let mut term = Term(1);
+            let mut commit = 0;
+            let mut received = 0;
             for round in 0..60_u8 {
                 let step = random.u8(..16);
                 if step < 4 {

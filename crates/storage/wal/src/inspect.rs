@@ -24,7 +24,8 @@ pub fn valid_snapshot_records(
     dir: &Path,
 ) -> Result<(Vec<SnapshotRecord>, HardState), Error> {
     let mut records = Records::open(disk, dir)?;
-    let (mut snapshots, mut state) = (Vec::new(), HardState::default());
+    let mut snapshots = Vec::new();
+    let mut state = HardState::default();
     while let Some(located) = records.next()? {
         // Most records are entries, which we don't need to decode here. `next` has already verified their checksums.
         if located.kind == wire::ENTRY {

@@ -161,7 +161,8 @@ impl Wal {
         if self.to_rewrite.is_empty() {
             return Ok(());
         }
-        let (path, file) = (self.tail().path.clone(), self.tail().file.clone());
+        let path = self.tail().path.clone();
+        let file = self.tail().file.clone();
         let mut buf = vec![0; COPY_BYTES];
         while !self.to_rewrite.is_empty() {
             let Range { start, end } = self.to_rewrite;
@@ -176,7 +177,8 @@ impl Wal {
     /// Copies the last segment, then truncates it after its last complete record.
     fn cut_torn_end(&mut self) -> Result<Option<PathBuf>, Error> {
         let copy = self.copy_tail()?;
-        let (path, file) = (&self.tail().path, &self.tail().file);
+        let path = &self.tail().path;
+        let file = &self.tail().file;
         file.set_len(self.offset).at("shorten", path)?;
         Ok(copy)
     }
@@ -184,7 +186,8 @@ impl Wal {
     /// Copies the last segment to [`broken_path`] and syncs the copy. If the disk is full, returns `None` instead of an
     /// error so that the member can still start.
     fn copy_tail(&mut self) -> Result<Option<PathBuf>, Error> {
-        let (path, file) = (self.tail().path.clone(), self.tail().file.clone());
+        let path = self.tail().path.clone();
+        let file = self.tail().file.clone();
         let copy = broken_path(&*self.disk, &path)?;
         let copied = match copy_segment(&*self.disk, &file, &path, &copy) {
             Err(error) if error.is_no_space() => {

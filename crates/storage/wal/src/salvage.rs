@@ -51,9 +51,11 @@ pub(crate) fn salvage_files(
     paths: impl Iterator<Item = PathBuf>,
     found: &mut dyn FnMut(Salvaged),
 ) -> Result<(), Error> {
-    let (mut crc, mut last_index) = (Some(0), LogIndex::ZERO);
+    let mut crc = Some(0);
+    let mut last_index = LogIndex::ZERO;
     for path in paths.map(Arc::<Path>::from) {
-        let ((bytes, used), mut offset) = (read_used(disk, &path)?, 0);
+        let (bytes, used) = read_used(disk, &path)?;
+        let mut offset = 0;
         if bytes.is_empty() {
             crc = None;
             found(Salvaged::Gap);
@@ -124,7 +126,8 @@ fn frame(bytes: &[u8], offset: usize) -> Option<(RawRecord, usize)> {
 fn read_used(disk: &dyn Disk, path: &Path) -> Result<(Bytes, usize), Error> {
     let file = disk.open(path, Open::Read).at("open", path)?;
     let len = file.len().at("read the length of", path)?;
-    let (mut bytes, mut offset) = (Vec::new(), 0);
+    let mut bytes = Vec::new();
+    let mut offset = 0;
     // Skip the holes in the file. The space that was preallocated but never written is usually a hole.
     while let Some(data) = file
         .next_data(offset)

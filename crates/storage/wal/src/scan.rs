@@ -170,7 +170,8 @@ impl Records {
         files
             .iter()
             .for_each(|(_, file)| file.advise(disk::Advice::NoReadAhead));
-        let (mut waiting, last) = (VecDeque::new(), files.last().cloned());
+        let mut waiting = VecDeque::new();
+        let last = files.last().cloned();
         for (path, file) in files {
             waiting.push_back(Segment::new(path, file)?);
         }
@@ -354,7 +355,8 @@ fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result
     if start.is_multiple_of(SECTOR_BYTES) {
         return Ok(false);
     }
-    let (mut field, mut head) = ([0; LENGTH_BYTES as usize], [0; 16]);
+    let mut field = [0; LENGTH_BYTES as usize];
+    let mut head = [0; 16];
     // Read the record before its length. In the opposite order, a record that a running member appends between the two
     // reads would appear to have lost its length.
     file.read_at(&mut head, start)?;
@@ -387,10 +389,8 @@ fn is_zero_from(file: &dyn File, mut offset: u64) -> std::io::Result<bool> {
 /// A mark at `offset` itself counts too, unless its length is in another sector, since that length must be damaged.
 fn has_sync_mark_after(file: &dyn File, offset: u64) -> std::io::Result<bool> {
     let is_split = (offset + LENGTH_BYTES).is_multiple_of(SECTOR_BYTES);
-    let (mut buf, mut next) = (
-        vec![0; CHUNK_BYTES as usize],
-        offset + LENGTH_BYTES * u64::from(is_split),
-    );
+    let mut buf = vec![0; CHUNK_BYTES as usize];
+    let mut next = offset + LENGTH_BYTES * u64::from(is_split);
     while let Some(data) = file.next_data(next)? {
         let start = next.max(data - data % LENGTH_BYTES);
         let len = file.read_at(&mut buf, start)?;

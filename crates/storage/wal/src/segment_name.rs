@@ -69,7 +69,8 @@ pub fn awaits_join(disk: &dyn Disk, dir: &Path) -> bool {
 /// An unused name under which to keep the damaged file at `path`: `<path>.broken` as in etcd, then `<path>.2.broken`,
 /// and so on. An earlier copy may have records that exist nowhere else, so it must not be overwritten.
 pub fn broken_path(disk: &dyn Disk, path: &Path) -> Result<PathBuf, Error> {
-    let (mut suffix, mut number) = (".broken".to_owned(), 1u64);
+    let mut suffix = ".broken".to_owned();
+    let mut number = 1u64;
     loop {
         let mut broken = path.to_owned();
         broken.as_mut_os_string().push(&suffix);

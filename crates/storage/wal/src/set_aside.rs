@@ -27,7 +27,8 @@ pub(crate) fn read(
             .last()
             .is_some_and(|entry| (entry.index, entry.term) == last)
     };
-    let (mut entries, mut is_final) = (Vec::<Entry>::new(), false);
+    let mut entries = Vec::<Entry>::new();
+    let mut is_final = false;
     salvage_files(
         disk,
         files_from(disk, dir, first)?.into_iter(),

@@ -463,7 +463,8 @@ impl Wal {
 
     /// Writes the header records into the last segment, which recovery found empty.
     pub(crate) fn restore_head(&mut self) -> Result<(), Error> {
-        let (path, file) = (self.tail().path.clone(), self.tail().file.clone());
+        let path = self.tail().path.clone();
+        let file = self.tail().file.clone();
         (self.offset, self.crc) = self.write_head(&path, &file)?;
         Ok(())
     }
@@ -646,7 +647,8 @@ impl Wal {
             return Ok(());
         }
         let tail = self.tail();
-        let (path, file) = (tail.path.clone(), tail.file.clone());
+        let path = tail.path.clone();
+        let file = tail.file.clone();
         let len = file.len().at("read the length of", &path)?;
         file.set_len(self.offset).at("shorten", &path)?;
         match file.allocate(len - len % LENGTH_BYTES) {
@@ -667,7 +669,8 @@ impl Wal {
         if self.dirty {
             self.rewrite_tail()?;
             let tail = self.tail();
-            let (path, file) = (tail.path.clone(), tail.file.clone());
+            let path = tail.path.clone();
+            let file = tail.file.clone();
             self.sync_file(&file, &path)?;
             self.dirty = false;
         }

@@ -68,12 +68,14 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Result<RawRecord, Malformed> {
 /// Whether `frame` is a sync mark that was written at `offset`, whatever its length field says. A copy of a WAL in a
 /// client's value has its marks at other offsets.
 pub(crate) fn is_sync_mark(frame: &[u8], offset: u64) -> bool {
-    let (record, field) = (&frame[LENGTH_BYTES as usize..], sync_mark_field(offset));
+    let record = &frame[LENGTH_BYTES as usize..];
+    let field = sync_mark_field(offset);
     record.starts_with(&[1 << 3, CRC as u8]) && record.windows(field.len()).any(|found| found == field)
 }
 
 fn sync_mark_field(offset: u64) -> [u8; 6] {
-    let ([a, b], [c, d, e, f, ..]) = (SYNC_MARK_KEY, offset.to_le_bytes());
+    let [a, b] = SYNC_MARK_KEY;
+    let [c, d, e, f, ..] = offset.to_le_bytes();
     [a, b, c, d, e, f]
 }
 
@@ -87,7 +89,9 @@ pub(crate) fn decode_record_head(bytes: &[u8]) -> Option<RawRecord> {
             .filter(|found| *found == key)
             .and(fields.varint().ok())
     };
-    let (kind, crc, len) = (field(1 << 3)?, field(2 << 3)?, field(3 << 3 | 2)?);
+    let kind = field(1 << 3)?;
+    let crc = field(2 << 3)?;
+    let len = field(3 << 3 | 2)?;
     Some(RawRecord {
         kind: kind as i64,
         crc: crc as u32,
@@ -96,7 +100,10 @@ pub(crate) fn decode_record_head(bytes: &[u8]) -> Option<RawRecord> {
 }
 
 pub(crate) fn decode_entry(bytes: &Bytes) -> Result<Entry, Malformed> {
-    let (mut kind, mut term, mut index, mut data) = (0, 0, 0, 0..0);
+    let mut kind = 0;
+    let mut term = 0;
+    let mut index = 0;
+    let mut data = 0..0;
     let mut fields = Fields::new(bytes);
     while let Some((number, value)) = fields.next()? {
         match (number, value) {
@@ -171,7 +178,8 @@ impl<'a> Fields<'a> {
             return Ok(None);
         }
         let key = self.varint()?;
-        let (number, wire_type) = (key >> 3, key & 7);
+        let number = key >> 3;
+        let wire_type = key & 7;
         if number == 0 || number > 0x1fff_ffff {
             return Err(Malformed);
         }

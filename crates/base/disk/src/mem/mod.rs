@@ -370,7 +370,8 @@ impl Disk for MemDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.whole_step(|| format!("rename {} {}", from.display(), to.display()))?;
-        let (from, to) = (state.parent_of(from)?, state.parent_of(to)?);
+        let from = state.parent_of(from)?;
+        let to = state.parent_of(to)?;
         state.rename(from, to)
     }
 

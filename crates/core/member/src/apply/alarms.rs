@@ -118,7 +118,8 @@ impl ApplyStage {
 
     /// Returns the log message that explains why `alarm` can be removed, or `None` if it must stay.
     fn reason_to_remove(&self, alarm: &AlarmMember) -> Option<&'static str> {
-        let (alarms, membership) = (self.replica.machine.alarms(), self.replica.machine.membership());
+        let alarms = self.replica.machine.alarms();
+        let membership = self.replica.machine.membership();
         let member_id = MemberId(alarm.member_id);
         // An alarm is orphaned if its member has left the cluster. `MemberId::NONE` is excluded because it marks an
         // alarm about the whole cluster, for example when no store hash had a majority.

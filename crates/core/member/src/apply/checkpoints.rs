@@ -128,7 +128,8 @@ impl ApplyStage {
     }
 
     fn verify_rows(&mut self, from: Rev, until: Revision, router: &dyn Router) {
-        let (view, db) = (self.views.load(), self.replica.machine.store().db().clone());
+        let view = self.views.load();
+        let db = self.replica.machine.store().db().clone();
         self.checkpoint_job(router, move |disk, config, log| {
             let verified = mvcc::verify_rows(&view, from, until);
             // Other errors than a damaged page stop the member, and the next start should fail before it serves a client.
@@ -159,7 +160,8 @@ impl ApplyStage {
         work: impl FnOnce(&dyn disk::Disk, &crate::config::Config, &dyn Log) -> CheckpointDone + Send + 'static,
     ) {
         self.checkpoints.is_busy = true;
-        let (disk, config) = (self.disk.clone(), self.config.clone());
+        let disk = self.disk.clone();
+        let config = self.config.clone();
         router.job(Job::new(JobKind::Checkpoint, move |router: &dyn Router| {
             let done = work(&*disk, &config, router);
             router.to_apply(ToApply::JobDone(JobDone(JobResult::Checkpoint(done))));

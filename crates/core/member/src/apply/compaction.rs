@@ -140,7 +140,8 @@ impl ApplyStage {
             router.measure(Measure::Compacted { took });
             self.shared.counters.compacted_rows.add(done.deleted);
             let db = self.replica.machine.store().db();
-            let (size, size_in_use) = (db.size(), db.size_in_use());
+            let size = db.size();
+            let size_in_use = db.size_in_use();
             // Keep the field order, because scripts parse this line by position.
             router.log(
                 LogLine::info("finished scheduled compaction")

@@ -212,7 +212,8 @@ impl ApplyStage {
     /// Compares again at once if a voter is back that could settle the matter.
     pub(super) fn note_changed_voters(&mut self) {
         self.publish_dispute();
-        let (connected, state) = (self.connected_voters(), &mut self.comparison);
+        let connected = self.connected_voters();
+        let state = &mut self.comparison;
         if let Some(before) = &mut state.undecided_among {
             let has_grown = !connected.is_subset(before);
             *before = connected;
@@ -317,14 +318,13 @@ impl ApplyStage {
 
     /// Takes the report in the entry at `index`, which has just been applied.
     pub(super) fn take_report(&mut self, index: LogIndex, report: Report, router: &dyn Router) {
-        let (members, from) = (
-            &self.replica.machine.membership().members,
-            MemberId(report.member_id),
-        );
+        let members = &self.replica.machine.membership().members;
+        let from = MemberId(report.member_id);
         if report == Report::default() && members.contains_key(&self.shared.member_id) {
             router.measure(crate::Measure::AppliedBatch(self.position()));
             self.publish(router);
-            let (voters, reports) = (self.voters(), BTreeMap::new());
+            let voters = self.voters();
+            let reports = BTreeMap::new();
             self.comparison.round = Some(Round {
                 index,
                 voters,
@@ -391,7 +391,8 @@ impl ApplyStage {
     }
 
     fn judge(&mut self, router: &dyn Router) {
-        let (state, id) = (&mut self.comparison, self.shared.member_id);
+        let state = &mut self.comparison;
+        let id = self.shared.member_id;
         let own = state
             .round
             .as_ref()
@@ -435,7 +436,8 @@ impl ApplyStage {
         }
         self.record_dispute(router);
         self.shared.counters.comparisons.add(1);
-        let (connected, state) = (self.connected_voters(), &mut self.comparison);
+        let connected = self.connected_voters();
+        let state = &mut self.comparison;
         let reports = Vec::from_iter(
             state
                 .round

@@ -57,7 +57,8 @@ impl ApplyStage {
     pub(super) fn step_commits(&mut self, router: &dyn Router) -> Result<(), ApplyError> {
         let store = self.replica.machine.store();
         let (applied, term) = store.consistent();
-        let (pending, is_committing) = (store.pending(), store.is_committing());
+        let pending = store.pending();
+        let is_committing = store.is_committing();
         if let Some(overloaded) = self.commits.overload_change(pending) {
             router.to_raft(ToRaft::Overloaded(overloaded));
         }

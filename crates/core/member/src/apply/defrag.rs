@@ -131,7 +131,8 @@ impl ApplyStage {
     /// Begins to shrink the data file in the background if more than half of it is free.
     pub(super) fn shrink_if_half_free(&mut self, router: &dyn Router) {
         let db = self.replica.machine.store().db();
-        let (size, size_in_use) = (db.size(), db.size_in_use());
+        let size = db.size();
+        let size_in_use = db.size_in_use();
         if size - size_in_use < size_in_use.max(BACKGROUND_FREE_BYTES_MIN) {
             self.shared.chores.succeeded(TASK, router);
         } else if self.now >= self.defrag.background_at {
@@ -348,7 +349,8 @@ pub(crate) fn at_start(config: &Config, db: &bbolt::Db, log: &dyn Log) -> Result
     let path = config.db_path();
     db.find_free_pages()
         .map_err(|error| Error::damaged(&path, error))?;
-    let (size, size_in_use) = (db.size(), db.size_in_use());
+    let size = db.size();
+    let size_in_use = db.size_in_use();
     let threshold = megabytes.saturating_mul(1 << 20);
     if size - size_in_use < threshold {
         log.log(
@@ -394,7 +396,8 @@ fn finished(size: u64, size_in_use: u64, db: &bbolt::Db, config: &Config) -> Log
 
 /// Adds the sizes of the data file as etcd logs them.
 fn with_sizes(line: LogLine, db: &bbolt::Db) -> LogLine {
-    let (size, size_in_use) = (db.size(), db.size_in_use());
+    let size = db.size();
+    let size_in_use = db.size_in_use();
     line.with("current-db-size-bytes", size)
         .with("current-db-size", human_bytes(size))
         .with("current-db-size-in-use-bytes", size_in_use)

@@ -79,7 +79,8 @@ impl ApplyStage {
                 is_outage,
             } => {
                 self.journal.interruption = number;
-                let (lessor, grace) = (&mut self.replica.lessor, self.config.election_timeout());
+                let lessor = &mut self.replica.lessor;
+                let grace = self.config.election_timeout();
                 lessor.reconsider_all();
                 match is_outage {
                     true => {
@@ -135,7 +136,8 @@ impl ApplyStage {
     }
 
     pub(super) fn ask_journal(&mut self, pending: PendingRequest, router: &dyn Router) {
-        let (id, permitted) = (pending.id, self.check_renewal(&pending));
+        let id = pending.id;
+        let permitted = self.check_renewal(&pending);
         let lease = permitted.and(match pending.request {
             LeaderRequest::Renew { lease } => Ok(Some(lease)),
             LeaderRequest::TimeToLive { .. } => Ok(None),

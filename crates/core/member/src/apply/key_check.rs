@@ -67,7 +67,8 @@ impl ApplyStage {
             _ => return self.key_check.step = Step::Idle,
         };
         for &to in &missing {
-            let (revision, timeout) = (revision_to_ask(&own), HASH_TIMEOUT);
+            let revision = revision_to_ask(&own);
+            let timeout = HASH_TIMEOUT;
             router.to_peer(ToPeer::HashRequest {
                 to,
                 revision,

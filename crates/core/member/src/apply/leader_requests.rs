@@ -231,7 +231,8 @@ impl ApplyStage {
         let (LeaderRequest::Renew { lease }, Origin::Client) = (pending.request, pending.origin) else {
             return Ok(());
         };
-        let (auth, caller) = (self.replica.machine.auth(), &pending.caller);
+        let auth = self.replica.machine.auth();
+        let caller = &pending.caller;
         auth.check_user(caller)?;
         let lease = self.replica.machine.leases().get(lease);
         let keys = lease.iter().flat_map(|lease| &lease.keys);
@@ -262,7 +263,9 @@ impl ApplyStage {
         if to == MemberId::NONE {
             return self.leader_requests.leader.push(pending);
         }
-        let (id, request, auth_token) = (pending.id, pending.request, pending.auth_token.clone());
+        let id = pending.id;
+        let request = pending.request;
+        let auth_token = pending.auth_token.clone();
         self.leader_requests.forwarded.insert(id, (pending, to));
         router.to_peer(ToPeer::LeaderRequest {
             to,

@@ -133,7 +133,8 @@ impl ApplyStage {
                 lease_revoke: Some(LeaseRevokeRequest { id: lease.0 }),
                 ..InternalRaftRequest::default()
             };
-            let (proposal, term) = (InternalProposal::RevokeLease(lease), self.leadership.term);
+            let proposal = InternalProposal::RevokeLease(lease);
+            let term = self.leadership.term;
             let request =
                 self.proposals
                     .propose(proposal, request, term, (self.now, self.shared.unix_ms(self.now)));

@@ -157,7 +157,8 @@ pub(crate) struct Parts {
 
 impl ApplyStage {
     pub(crate) fn new(mut parts: Parts, now: Instant) -> ApplyStage {
-        let (shared, config) = (parts.shared, parts.config);
+        let shared = parts.shared;
+        let config = parts.config;
         let revision = parts.machine.store().revision();
         let comparison = Comparison::new(&config, &shared, &parts.views.peek().db, now).resumed(
             &*parts.disk,
@@ -409,10 +410,8 @@ impl ApplyStage {
             .observe(committed.index, committed.kind, &committed.data);
         let shared = &self.shared;
         let store = replica.machine.store();
-        let (is_new, known_events) = (
-            store.consistent().0 < committed.index,
-            store.unpublished_events().len(),
-        );
+        let is_new = store.consistent().0 < committed.index;
+        let known_events = store.unpublished_events().len();
         let applied = replica
             .machine
             .apply(&committed, |id| !is_foreign && shared.is_local(id))?;
@@ -613,10 +612,8 @@ impl ApplyStage {
 
     /// Lists of leases and snapshots aren't linearizable, but people expect the leader's to have every acknowledged write.
     fn take_or_postpone(&mut self, request: ApplyRequest, router: &dyn Router) {
-        let (status, until) = (
-            &self.shared.raft_status,
-            self.now + self.config.election_timeout(),
-        );
+        let status = &self.shared.raft_status;
+        let until = self.now + self.config.election_timeout();
         let index = status.committed_anywhere();
         if index > status.committed()
             && matches!(request, ApplyRequest::Leases { .. } | ApplyRequest::Pin { .. })
@@ -628,7 +625,8 @@ impl ApplyStage {
     }
 
     fn resume_postponed(&mut self, router: &dyn Router) {
-        let (applied, now) = (self.shared.applied(), self.now);
+        let applied = self.shared.applied();
+        let now = self.now;
         let due = (self.postponed).extract_if(.., |(index, until, _)| *index <= applied || *until <= now);
         for (_, _, request) in Vec::from_iter(due) {
             self.take_request(request, router);
@@ -740,7 +738,9 @@ impl ApplyStage {
 
     fn purge(&mut self, router: &dyn Router) {
         self.unpurged_bytes = 0;
-        let (disk, config, shared) = (self.disk.clone(), self.config.clone(), self.shared.clone());
+        let disk = self.disk.clone();
+        let config = self.config.clone();
+        let shared = self.shared.clone();
         let data_file_bytes = self.replica.machine.store().db().size();
         router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
             let log = |task, removed: Result<Vec<std::path::PathBuf>, wal::Error>| match removed {

@@ -147,13 +147,15 @@ impl ApplyStage {
         } else if self.readiness.readable_at.take_if(|at| *at <= self.now).is_some() {
             // Don't accept clients while we are still catching up, so that clients with several endpoints use another
             // member.
-            let (status, progress) = (&self.shared.raft_status, &mut self.readiness.progress);
+            let status = &self.shared.raft_status;
+            let progress = &mut self.readiness.progress;
             if progress.0 != self.shared.applied() {
                 *progress = (self.shared.applied(), self.now);
             }
             let is_stuck = self.now >= progress.1 + STUCK_AFTER;
             // A new member may be halfway through the log, so its clients wait until it is ready, as they do with etcd.
-            let (own_id, revision) = (self.shared.member_id, self.replica.machine.store().revision());
+            let own_id = self.shared.member_id;
+            let revision = self.replica.machine.store().revision();
             let members = &self.replica.machine.membership().members;
             let has_served = members
                 .get(&own_id)

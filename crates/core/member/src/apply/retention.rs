@@ -57,7 +57,9 @@ impl ApplyStage {
     }
 
     fn refresh_limits(&mut self, router: &dyn Router) {
-        let (shared, config, now) = (&self.shared, &self.config, self.now);
+        let shared = &self.shared;
+        let config = &self.config;
+        let now = self.now;
         let has_work = || {
             config.limits_file.is_some()
                 || shared.limits.is_active()
@@ -66,12 +68,10 @@ impl ApplyStage {
         let Some(mut file) = self.retention.limits_file.take_if(|_| has_work()) else {
             return;
         };
-        let (shared, config, disk, views) = (
-            shared.clone(),
-            config.clone(),
-            self.disk.clone(),
-            self.views.clone(),
-        );
+        let shared = shared.clone();
+        let config = config.clone();
+        let disk = self.disk.clone();
+        let views = self.views.clone();
         router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
             file.refresh(&*disk, &config, &shared, &views, now, router);
             router.to_apply(ToApply::JobDone(JobDone(JobResult::LimitsRefreshed(file))));

@@ -98,13 +98,15 @@ impl ApplyStage {
                 .proposals
                 .contains(|pending| *pending == InternalProposal::Filler)
         {
-            let (action, alarm) = (AlarmAction::Get, AlarmType::None);
+            let action = AlarmAction::Get;
+            let alarm = AlarmType::None;
             self.change_alarm(InternalProposal::Filler, action, MemberId::NONE, alarm, router);
         }
     }
 
     pub(super) fn step_scrubbing(&mut self, router: &dyn Router) {
-        let (state, db) = (&mut self.scrubbing, self.replica.machine.store().db());
+        let state = &mut self.scrubbing;
+        let db = self.replica.machine.store().db();
         if state.next_wake().is_none_or(|at| self.now < at) || !matches!(self.installing, Installing::Idle) {
             return;
         }
@@ -139,7 +141,8 @@ impl ApplyStage {
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
         let took = self.now - self.scrubbing.stepping_since.take().unwrap_or(self.now);
-        let (counters, interval) = (&self.shared.counters, self.config.data_check_interval);
+        let counters = &self.shared.counters;
+        let interval = self.config.data_check_interval;
         if is_done.is_ok() {
             self.shared.chores.succeeded(TASK, router);
         }

@@ -140,8 +140,10 @@ impl ApplyStage {
         overtaken: Option<Box<Machine>>,
         router: &dyn Router,
     ) {
-        let (disk, config) = (self.disk.clone(), self.config.clone());
-        let (views, options) = (self.views.clone(), self.replica.machine.options().clone());
+        let disk = self.disk.clone();
+        let config = self.config.clone();
+        let views = self.views.clone();
+        let options = self.replica.machine.options().clone();
         let index = snapshot.index;
         // A bad page may have kept us from checking that the snapshot includes what our file has.
         let must_keep = overtaken.is_none() && self.replica.machine.store().db().damage().is_some();

@@ -10,7 +10,8 @@ use crate::router::Router;
 
 impl ApplyStage {
     pub(super) fn check_storage_version(&mut self, router: &dyn Router) {
-        let (replica, line) = (&mut self.replica, self.config.line);
+        let replica = &mut self.replica;
+        let line = self.config.line;
         let membership = replica.machine.membership();
         let stored = replica.storage_version;
         let Some(target) = version_monitor::storage_version(membership, stored, line) else {

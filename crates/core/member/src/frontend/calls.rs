@@ -473,7 +473,8 @@ impl Frontend {
 
     fn admit(&mut self, write: limits::Write<'_>, context: &Context) -> Result<limits::Charge, Status> {
         self.writes.forget_lost(self.now);
-        let (view, caller) = (self.views.peek(), &context.caller);
+        let view = self.views.peek();
+        let caller = &context.caller;
         let auth = auth_of(&view)?;
         let client = limits::Client {
             user: &caller.user,

@@ -86,10 +86,8 @@ pub(super) fn internal_request(
         len => message_len(2, len),
     };
     let header_len = number_len(1, id) + user_len + number_len(3, caller.revision);
-    let (request_len, stamped_len) = (
-        message_len(field, request.encoded_len()),
-        header_len + stamp.field_len(),
-    );
+    let request_len = message_len(field, request.encoded_len());
+    let stamped_len = header_len + stamp.field_len();
     let mut out = Vec::with_capacity(request_len + message_len(HEADER, stamped_len));
     let put_header = |out: &mut Vec<u8>| {
         put_prefix(out, HEADER, stamped_len);

@@ -73,7 +73,8 @@ pub(super) enum Read {
 
 impl Read {
     fn pending(self, context: &Context) -> WaitFor {
-        let (memory, delivery) = (context.memory.clone(), context.delivery);
+        let memory = context.memory.clone();
+        let delivery = context.delivery;
         WaitFor::Read(PendingRead {
             read: self,
             caller: context.caller.clone(),
@@ -124,7 +125,8 @@ impl QueuedRead {
     /// Runs the read. Returns the complete response if the member has enough memory to buffer it. Otherwise returns a
     /// streamed response together with its outline, which is only for statistics.
     fn run(&self) -> JobResult {
-        let (memory, bytes_max) = (&self.recipient.memory, self.recipient.whole_bytes_max());
+        let memory = &self.recipient.memory;
+        let bytes_max = self.recipient.whole_bytes_max();
         let response = self.read.run(&self.view, self.header, Wait::Block, bytes_max);
         match response.expect("only reads of keys are queued")? {
             Response::Whole(response) => Ok((memory.try_hold(response)?, None)),
@@ -405,7 +407,8 @@ impl Frontend {
         else {
             return Served::Later;
         };
-        let (token, recipient) = (*caller, std::mem::take(recipient));
+        let token = *caller;
+        let recipient = std::mem::take(recipient);
         if let Err(status) = read.check(user, view) {
             return Served::Done(Err(status));
         }
@@ -418,7 +421,8 @@ impl Frontend {
             Inline::NeedsJob(job) => job,
         };
         self.count_read(&read);
-        let (header, view) = (self.header(), Arc::clone(view));
+        let header = self.header();
+        let view = Arc::clone(view);
         match read {
             Read::Range(_) | Read::Txn(..) => {
                 let read = QueuedRead {
@@ -454,7 +458,8 @@ impl Frontend {
         else {
             return Served::Later;
         };
-        let (deadline, connection) = (*deadline, read.recipient.memory.id());
+        let deadline = *deadline;
+        let connection = read.recipient.memory.id();
         let needs_permit = kind == JobKind::LargeRead && read.recipient.delivery != Delivery::Whole;
         *queued_read = Some(Arc::new(read));
         if needs_permit {
@@ -624,7 +629,8 @@ fn is_large(view: &View, read: &Read) -> bool {
 /// Estimates how many keys a range request would visit. Stops counting at `keys_max`.
 fn range_cost(view: &View, request: &RangeRequest, keys_max: usize) -> usize {
     let reader = view.reader();
-    let (key, end) = (&request.key[..], &request.range_end[..]);
+    let key = &request.key[..];
+    let end = &request.range_end[..];
     let Ok(at) = reader.check_revision(Revision(request.revision)) else {
         return 0;
     };

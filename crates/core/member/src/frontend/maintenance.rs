@@ -42,11 +42,9 @@ impl Frontend {
     }
 
     pub(super) fn status(&self) -> StatusResponse {
-        let (view, info, raft_status) = (
-            self.views.peek(),
-            self.shared.cluster_info(),
-            &self.shared.raft_status,
-        );
+        let view = self.views.peek();
+        let info = self.shared.cluster_info();
+        let raft_status = &self.shared.raft_status;
         let line = self.config.line;
         let leader = raft_status.leader();
         let mut errors = Vec::new();

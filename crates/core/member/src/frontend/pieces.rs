@@ -273,7 +273,9 @@ fn read_located(
 
 /// Measures the encoded key-value pairs at `revs`, and groups them into pieces of about `piece_bytes`.
 fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Result<Vec<Part>, mvcc::Error> {
-    let (mut places, mut seen, mut seen_bytes) = (vec![(None, 0); revs.len()], 0, 0);
+    let mut places = vec![(None, 0); revs.len()];
+    let mut seen = 0;
+    let mut seen_bytes = 0;
     view.reader()
         .locate_records(revs, keys_only, Wait::Block, |position, kv, offset| {
             // A location costs a checksum, which would be wasted on a list of small pairs.
@@ -282,7 +284,9 @@ fn split(view: &View, revs: &[Rev], keys_only: bool, piece_bytes: usize) -> Resu
             places[position] = (offset.map(|offset| Location::new(&kv, offset)), kv.len());
             true
         })?;
-    let (mut pieces, mut start, mut bytes) = (Vec::new(), 0, 0);
+    let mut pieces = Vec::new();
+    let mut start = 0;
+    let mut bytes = 0;
     for (end, (_, len)) in (1..).zip(&places) {
         bytes += message_len(2, *len);
         if bytes >= piece_bytes || end == revs.len() {

@@ -162,7 +162,8 @@ pub(super) fn txn(
     for range in ranges(ops) {
         check_range(&reader, range)?;
     }
-    let (mut results, mut unread) = (Vec::with_capacity(ops.len()), 0);
+    let mut results = Vec::with_capacity(ops.len());
+    let mut unread = 0;
     for range in ranges(ops) {
         let result = reader.range(
             &RangeOptions {

@@ -528,7 +528,8 @@ impl Frontend {
         }
         for token in self.streams_where(|stream| matches!(stream.kind, Kind::Watch)) {
             let stream = &self.streams[&token];
-            let (context, known) = (stream.context.clone(), stream.caller.clone());
+            let context = stream.context.clone();
+            let known = stream.caller.clone();
             // Identify the user again, since authentication may have been off when the stream began. If the token has
             // expired in the meantime, fall back to the stream's last known user.
             let caller = match self.identify_in(&view, context.credentials.as_deref(), true) {
@@ -608,7 +609,8 @@ impl Frontend {
 
     fn range_stream(&mut self, token: Token, request: RangeRequest) -> Result<(), Status> {
         validate::check_range_stream(&request)?;
-        let (header, serializable) = (self.header(), request.serializable);
+        let header = self.header();
+        let serializable = request.serializable;
         let chunk = Box::new(Chunk::new(request, header, self.config.request_bytes_max));
         let Some(Stream {
             kind: Kind::RangeStream(source),

@@ -695,10 +695,8 @@ impl JournalStage {
     fn halted(&mut self, halt: Halt, mut members: Vec<MemberRow>, now: Instant, router: &dyn Router) {
         self.session.wait_until(now + WAIT);
         self.halt = Some(halt);
-        let (own, evidence) = (
-            self.shared.member_id,
-            self.earlier_journal.map(|id| (id, self.caller().position)),
-        );
+        let own = self.shared.member_id;
+        let evidence = self.earlier_journal.map(|id| (id, self.caller().position));
         if self.state().status().evidence != evidence {
             self.state().update(|status| status.evidence = evidence);
             router.to_backend(ToBackend::RecordPosition);
@@ -749,7 +747,9 @@ impl JournalStage {
                 }
             }
         }
-        let (row_before, had_joined, last) = (self.position.row, self.has_joined, confirmed.rows.last);
+        let row_before = self.position.row;
+        let had_joined = self.has_joined;
+        let last = confirmed.rows.last;
         let Read {
             batches,
             renewals,

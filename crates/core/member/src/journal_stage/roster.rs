@@ -78,7 +78,8 @@ impl Roster {
             let before = self.members.get(&row.id);
             let still = before.filter(|seen| seen.heartbeat == row.heartbeat);
             let is_namesake = |other: &MemberRow| {
-                let (ours, theirs) = (&row.profile, &other.profile);
+                let ours = &row.profile;
+                let theirs = &other.profile;
                 other.id != row.id && ours.name == theirs.name && ours.client_urls == theirs.client_urls
             };
             let succeeds = |new: &&MemberRow| {

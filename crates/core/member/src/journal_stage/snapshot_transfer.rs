@@ -362,7 +362,8 @@ mod tests {
 
     #[test]
     fn a_cache_is_only_deleted_with_proof() {
-        let (lost, unverified) = (Some(Reason::LostWrites), Some(Reason::Unverified));
+        let lost = Some(Reason::LostWrites);
+        let unverified = Some(Reason::Unverified);
         let histories = [Lookup::Found(()), Lookup::Absent, Lookup::Unknown(String::new())];
         for (comparison, expected) in [
             (Comparison::Included, [None; 3]),

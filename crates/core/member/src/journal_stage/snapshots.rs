@@ -111,7 +111,9 @@ impl JournalStage {
 
     pub(super) fn load_snapshot(&mut self, now: Instant, router: &dyn Router) {
         if self.snapshots.load_at <= now && !std::mem::replace(&mut self.snapshots.is_loading, true) {
-            let (disk, config, views) = (self.disk.clone(), self.config.clone(), self.views.clone());
+            let disk = self.disk.clone();
+            let config = self.config.clone();
+            let views = self.views.clone();
             let unix_ms = self.started.1 + now.saturating_since(self.started.0).as_millis() as u64;
             let transfer = snapshot_transfer::load(
                 disk,

@@ -150,7 +150,8 @@ pub fn prepare(
     let (position, origin) = match found {
         Found::Usable(position, origin) => (position, origin),
         _ => {
-            let (path, snapshots) = (config.db_path(), std::mem::take(&mut journal.snapshots));
+            let path = config.db_path();
+            let snapshots = std::mem::take(&mut journal.snapshots);
             let mut loader = Loader::new(disk, config, snapshots.clone());
             let position = loop {
                 match loader.step(engine, None, log) {
@@ -363,7 +364,8 @@ fn assemble(
     start_file::check(&db, config)?;
     crate::side_files::index_checkpoints::refuse_damaged(&**disk, config, &db)?;
     defrag::at_start(config, &db, log)?;
-    let (cluster_id, position) = (cache.journal.cluster_id, cache.position);
+    let cluster_id = cache.journal.cluster_id;
+    let position = cache.position;
     let member_id = new_member_id(&cache.journal, startup.seed);
     let journal = State::default();
     journal.update(|status| (status.position, status.last) = (position, cache.journal.last));
@@ -390,7 +392,8 @@ fn assemble(
             "it differs from the other members' data",
         ));
     }
-    let (shared, views) = (loaded.shared.clone(), loaded.views.clone());
+    let shared = loaded.shared.clone();
+    let views = loaded.views.clone();
     let applied = views.peek().applied_index;
     shared.set_applied(applied);
     shared.set_durable(applied);

@@ -297,7 +297,9 @@ impl Loaded {
         history: History,
         Startup { now, unix_ms, seed }: Startup,
     ) -> Member {
-        let (config, shared, views) = (self.config, self.shared, self.views);
+        let config = self.config;
+        let shared = self.shared;
+        let views = self.views;
         let apply = ApplyStage::new(
             Parts {
                 machine: self.machine,

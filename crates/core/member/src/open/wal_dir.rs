@@ -493,7 +493,9 @@ pub(super) fn read_wal(
     // The indexes and terms of writes through the v2 API.
     let mut v2_writes = Vec::new();
     let mut previous = None;
-    let (mut snapshot_record_found, mut term_at_start, mut committed) = (false, None, start.index);
+    let mut snapshot_record_found = false;
+    let mut term_at_start = None;
+    let mut committed = start.index;
     while let Some(located) = records.next()? {
         let mut entry = match located.record()? {
             Record::Entry(entry) => entry,
@@ -593,7 +595,8 @@ pub(super) fn read_wal(
 /// Detects the release line from the last cluster version in the WAL. This covers a member that was killed before the
 /// version reached its data file. The search stops quietly at any damage, which opening the member will report.
 pub fn release_line_in_wal(disk: &dyn Disk, dir: &Path) -> Option<ReleaseLine> {
-    let (mut records, mut version) = (Records::open(disk, dir).ok()?, None);
+    let mut records = Records::open(disk, dir).ok()?;
+    let mut version = None;
     while let Ok(Some(located)) = records.next() {
         if let Ok(Record::Entry(entry)) = located.record()
             && entry.kind == wal::EntryKind::Normal

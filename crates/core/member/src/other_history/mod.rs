@@ -196,7 +196,8 @@ impl Guard {
     /// Returns a closure that writes a marker file for `mainstay recover`. Errors are ignored, because the member is
     /// about to stop either way.
     pub(crate) fn marker_writer(&self, name: &'static str) -> impl FnOnce() + Send + 'static {
-        let (disk, path) = (self.disk.clone(), self.member_dir.join(name));
+        let disk = self.disk.clone();
+        let path = self.member_dir.join(name);
         move || {
             drop(
                 disk.open(&path, Open::WriteOrCreate)
@@ -450,12 +451,10 @@ impl Guard {
         raft: &Raft,
         router: &dyn Router,
     ) -> bool {
-        let (now, trusted) = (
-            trial.heard,
-            Standing::Trusted {
-                floor: LogIndex::ZERO,
-            },
-        );
+        let now = trial.heard;
+        let trusted = Standing::Trusted {
+            floor: LogIndex::ZERO,
+        };
         let Some(witness) = self.witness.as_ref().map(|entry| entry.index) else {
             // If we were just restored from a snapshot, we need to know whether the leader was restored too. Only its
             // heartbeats tell us that, so drop appends until a heartbeat arrives. The leader will resend the entries.
@@ -523,7 +522,8 @@ impl Guard {
     }
 
     fn probe_answered(&mut self, response: &Message, raft: &Raft, router: &dyn Router) -> Verdict {
-        let (leader, context) = (response.from, &response.entries[0].data[PROBE.len()..]);
+        let leader = response.from;
+        let context = &response.entries[0].data[PROBE.len()..];
         let is_awaited = |trial: &&mut Trial| {
             trial.term == response.term && context.starts_with(&trial.probe_id.to_be_bytes())
         };

@@ -336,7 +336,8 @@ mod tests {
 
     #[test]
     fn without_a_majority_the_corrupt_members_are_unknown() {
-        let (good, bad) = (peer(7, 10, 20), peer(8, 10, 20));
+        let good = peer(7, 10, 20);
+        let bad = peer(8, 10, 20);
         assert_eq!(compaction(&[(2, good), (3, good)]), (vec![], true));
         assert_eq!(compaction(&[(2, good), (3, None)]), (vec![], false));
         assert_eq!(compaction(&[(2, good), (3, peer(8, 9, 20))]), (vec![], false));

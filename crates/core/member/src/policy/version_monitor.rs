@@ -304,7 +304,8 @@ mod tests {
 
     #[test]
     fn a_replica_holds_the_version_back_unless_it_was_asked_in_vain() {
-        let (own, replica) = (MemberId(1), MemberId(2).to_replica());
+        let own = MemberId(1);
+        let replica = MemberId(2).to_replica();
         let mut cluster = cluster(Some("3.6.0"), None);
         cluster.members.insert(replica, state_machine::Member::default());
         let mut versions = MemberVersions::own(own, ReleaseLine::V3_7);
@@ -411,7 +412,8 @@ mod tests {
             monitor.term_started(Term(2), now);
             monitor
         };
-        let (old, new) = (ReleaseLine::V3_5, ReleaseLine::V3_6);
+        let old = ReleaseLine::V3_5;
+        let new = ReleaseLine::V3_6;
         for (line, version, target, term, repeats) in [
             (old, "3.5.0", None, 2, true),
             (old, "3.5.0", None, 3, false),
@@ -428,7 +430,8 @@ mod tests {
 
         // The leader proposes the higher version, and then loses track of the other member's version. It must not fall
         // back to proposing 3.5.
-        let (mut monitor, mut two) = (restored(new), cluster(Some("3.5.0"), None));
+        let mut monitor = restored(new);
+        let mut two = cluster(Some("3.5.0"), None);
         two.members.insert(MemberId(2), state_machine::Member::default());
         monitor.cluster_version(&two, Term(2), now);
         for (others, expected) in [

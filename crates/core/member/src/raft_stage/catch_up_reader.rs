@@ -69,7 +69,9 @@ impl CatchUpReader {
 
     /// Reads entries in a job, and sends them to the raft stage.
     pub(crate) fn fetch(&self, wanted: CatchUpRead, router: &dyn Router) {
-        let (disk, dir, positions) = (self.disk.clone(), self.dir.clone(), self.positions.clone());
+        let disk = self.disk.clone();
+        let dir = self.dir.clone();
+        let positions = self.positions.clone();
         let mut all = lock(&positions);
         if all.len() < POSITIONS_MAX {
             all.entry(wanted.id).or_default();
@@ -84,7 +86,8 @@ impl CatchUpReader {
                 // segments that we need existed.
                 let first = Records::open_from(&*disk, &dir, wanted.previous).ok();
                 found = first.and_then(|records| {
-                    let (term, index) = (wanted.term, wanted.previous);
+                    let term = wanted.term;
+                    let index = wanted.previous;
                     read(Position { records, term, index }, wanted)
                 });
             }

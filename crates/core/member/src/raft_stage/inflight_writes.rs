@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn a_disk_is_stalled_while_writes_wait_and_none_ends() {
-        let (entry, now) = (raft::Entry::default(), Instant::default());
+        let entry = raft::Entry::default();
+        let now = Instant::default();
         let mut writes = InflightWrites::default();
         let pass = |writes: &mut InflightWrites, ticks: u64| (0..ticks).for_each(|_| writes.tick());
         pass(&mut writes, 50);

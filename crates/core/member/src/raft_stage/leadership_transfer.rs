@@ -145,7 +145,8 @@ impl RaftStage {
         {
             return;
         }
-        let (durable, status) = (self.raft.durable_index(), self.raft.status());
+        let durable = self.raft.durable_index();
+        let status = self.raft.status();
         let is_stuck = !self.wal_full && self.inflight_writes.is_stalled(self.request_ticks);
         let may_vote = |peer: &&raft::PeerStatus| {
             peer.id != status.id && (self.raft.keeps_up(peer.id) || is_stuck && !peer.recent_active)
@@ -361,7 +362,8 @@ mod tests {
             pending_snapshot: LogIndex::ZERO,
             inflight_messages: 0,
         };
-        let (gets, lost) = (raft::PeerState::Replicate, raft::PeerState::Probe);
+        let gets = raft::PeerState::Replicate;
+        let lost = raft::PeerState::Probe;
         let mut status = raft::Status {
             id: OWN,
             hard_state: raft::HardState::default(),

@@ -394,7 +394,8 @@ impl RaftStage {
         if message.kind == raft::MessageKind::Append && self.lacks_memory() {
             return;
         }
-        let (status, own) = (&self.shared.raft_status, self.raft.id());
+        let status = &self.shared.raft_status;
+        let own = self.raft.id();
         if message.kind == raft::MessageKind::AppendResponse
             && (message.to, message.term, status.leader()) == (own, self.raft.term(), own)
         {
@@ -408,7 +409,8 @@ impl RaftStage {
             Verdict::Pass => {}
             Verdict::Drop => return,
             Verdict::Stop { reason, marker } => {
-                let (shared, fatal) = (self.shared.clone(), Fatal::new(&self.fatal_source, &reason));
+                let shared = self.shared.clone();
+                let fatal = Fatal::new(&self.fatal_source, &reason);
                 let write_marker = self.history.marker_writer(marker);
                 // Write the marker file in a job, because this stage must not wait for a disk. Until the job
                 // stops the member, we keep dropping this leader's messages.
@@ -479,7 +481,8 @@ impl RaftStage {
     }
 
     fn listen_for_leader(&mut self, now: Instant, router: &dyn Router) {
-        let (term, leader) = (self.raft.term(), self.raft.soft_state().leader);
+        let term = self.raft.term();
+        let leader = self.raft.soft_state().leader;
         let silent_for = self.silence.as_mut().and_then(|silence| silence.tick(term, now));
         let is_replaceable =
             leader != MemberId::NONE && !self.raft.is_learner() && self.has_fit_disk(self.tick / 4, now);
@@ -493,7 +496,8 @@ impl RaftStage {
     /// Remembers that the leader is Mainstay, since its answer is forgotten when its connection closes. A term's leader
     /// is a single process, so its binary can't be swapped within the term.
     fn note_leader_kind(&mut self) {
-        let (term, leader) = (Some(self.raft.term()), self.raft.soft_state().leader);
+        let term = Some(self.raft.term());
+        let leader = self.raft.soft_state().leader;
         // Only Mainstay knows read replicas.
         if self.mainstay_term != term && self.shared.knows_replicas(leader) == Some(true) {
             self.mainstay_term = term;
@@ -759,7 +763,8 @@ impl RaftStage {
             router.to_apply(ToApply::Committed(CommittedBatch { entries, is_foreign }));
         }
         for read in output.read_states {
-            let (id, index) = (read.context, read.index);
+            let id = read.context;
+            let index = read.index;
             self.note_confirmed_read(id);
             answer_read(&self.shared, id, index, router);
         }
@@ -779,7 +784,9 @@ impl RaftStage {
     }
 
     fn announce(&mut self, soft_state: raft::SoftState, router: &dyn Router) {
-        let (id, term, leader) = (self.raft.id(), self.raft.term(), soft_state.leader);
+        let id = self.raft.id();
+        let term = self.raft.term();
+        let leader = soft_state.leader;
         let before = std::mem::replace(&mut self.leader, leader);
         if leader != MemberId::NONE && leader != before {
             self.tick_advance_left = Duration::ZERO;
@@ -806,7 +813,8 @@ impl RaftStage {
     /// Logs a role change with the same messages as etcd's `raft/raft.go`. Roles that begin and end within one step are
     /// not logged.
     fn log_role(&mut self, role: raft::Role, router: &dyn Router) {
-        let (id, term) = (self.raft.id(), self.raft.term());
+        let id = self.raft.id();
+        let term = self.raft.term();
         let before = std::mem::replace(&mut self.logged_role, (role, term));
         if before == self.logged_role {
             return;
@@ -833,7 +841,8 @@ impl RaftStage {
         if may_lag && self.committed_bytes < INFLIGHT_BYTES_MAX {
             return;
         }
-        let (applied, first) = (self.raft.applied_index(), self.raft.first_index());
+        let applied = self.raft.applied_index();
+        let first = self.raft.first_index();
         if self.was_downgraded && first == LogIndex(1) {
             // After a downgrade, drop entry 1 so that new members are sent a snapshot instead of the whole log, as in
             // etcd. A member that runs the older release would exit when it replayed the entry that set the higher

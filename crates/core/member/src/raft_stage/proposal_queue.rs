@@ -173,10 +173,8 @@ impl ProposalQueue {
         for proposal in self.queue.drain(..accepted) {
             self.bytes -= cost(proposal.data.len());
             if let Some(term) = raft.binding_term().filter(|_| proposal.kind == EntryKind::Normal) {
-                let (leads, until) = (
-                    raft.soft_state().role == raft::Role::Leader,
-                    proposal.since + self.timeout,
-                );
+                let leads = raft.soft_state().role == raft::Role::Leader;
+                let until = proposal.since + self.timeout;
                 self.uncommitted
                     .insert(proposal.id, term, leads, proposal.since, until);
             }

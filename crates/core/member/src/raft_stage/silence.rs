@@ -152,7 +152,8 @@ mod tests {
     #[test]
     fn a_leader_that_was_out_of_touch_expects_a_false_alarm() {
         let mut silence = Silence::new(Duration::from_secs(1));
-        let (from, to) = (types::MemberId(1), types::MemberId(2));
+        let from = types::MemberId(1);
+        let to = types::MemberId(2);
         let response = Message::new(MessageKind::HeartbeatResponse, to, from, Term(2));
         let verdicts = [0, 200, 500].map(|ms| {
             let now = Instant::from_start(Duration::from_millis(ms));

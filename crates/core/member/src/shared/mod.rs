@@ -418,7 +418,8 @@ impl Shared {
 
     /// Whether the member can accept writes at the moment.
     pub fn availability(&self) -> Availability {
-        let (raft, journal) = (&self.raft_status, self.journal.as_ref().map(|it| it.status()));
+        let raft = &self.raft_status;
+        let journal = self.journal.as_ref().map(|it| it.status());
         let has_leader = !raft.is_leaderless();
         if journal.as_ref().is_some_and(|status| status.halt.is_some()) {
             Availability::JournalHalted
@@ -583,9 +584,11 @@ mod tests {
 
     #[test]
     fn segments_are_held_within_their_limits_unless_a_disk_is_full() {
-        let (ids, secrets) = (IdSource::new(MemberId(1), 0, None, 0), Arc::new(NoSecrets));
+        let ids = IdSource::new(MemberId(1), 0, None, 0);
+        let secrets = Arc::new(NoSecrets);
         let shared = Shared::new(ReleaseLine::V3_7, 0, MemberId(1), 1, ids, secrets, Duration::ZERO);
-        let (disk, dir) = (disk::mem::MemDisk::new().shared(), Path::new("/wal"));
+        let disk = disk::mem::MemDisk::new().shared();
+        let dir = Path::new("/wal");
         disk.create_dir_all(dir).unwrap();
         for number in 0..20 {
             let name = format!("{number:016x}-{:016x}.wal", number * 100);

@@ -74,7 +74,8 @@ pub(crate) fn load(
     log: &dyn Log,
 ) -> Option<(Checkpoint, Saved)> {
     let stamp = db.stamp()?.get();
-    let (number, checksum) = ((stamp >> 32) as u32, stamp as u32);
+    let number = (stamp >> 32) as u32;
+    let checksum = stamp as u32;
     let path = path(config, number);
     let read = || {
         let file = disk.open(&path, Open::Read)?;
@@ -122,7 +123,8 @@ pub(crate) fn save(
         true => Ok(()),
         false => file.sync_data(),
     };
-    let (mut bytes, mut synced) = (0, 0);
+    let mut bytes = 0;
+    let mut synced = 0;
     let checksum = mvcc::write_checkpoint(view, leases, &mut |block| {
         file.write_at(block, bytes)?;
         bytes += block.len() as u64;
@@ -144,7 +146,8 @@ pub(crate) fn save(
 
 /// Removes all checkpoints except `kept`.
 pub(crate) fn sweep(disk: &dyn Disk, config: &Config, kept: Option<Saved>, log: &dyn Log) {
-    let (dir, kept) = (dir(config), kept.map(|kept| path(config, kept.number)));
+    let dir = dir(config);
+    let kept = kept.map(|kept| path(config, kept.number));
     for entry in disk.list(&dir).unwrap_or_default() {
         let path = dir.join(entry.name);
         if Some(&path) != kept.as_ref()

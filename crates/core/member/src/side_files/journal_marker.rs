@@ -83,7 +83,8 @@ impl Marker {
     }
 
     pub(crate) fn write(&self, record: &Record) -> io::Result<()> {
-        let (at, mut bytes) = (&record.position, Vec::new());
+        let at = &record.position;
+        let mut bytes = Vec::new();
         let ids = [record.cluster_id, record.member.0];
         for number in ids
             .into_iter()

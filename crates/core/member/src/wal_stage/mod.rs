@@ -773,7 +773,8 @@ mod tests {
     #[test]
     fn a_stop_does_not_wait_for_a_full_disk() {
         for room in [false, true] {
-            let (disk, router) = (MemDisk::new(), Kept::default());
+            let disk = MemDisk::new();
+            let router = Kept::default();
             let mut persist = full(&disk, &router);
             if room {
                 disk.set_space(None);
@@ -798,7 +799,8 @@ mod tests {
     #[test]
     fn a_stop_on_a_full_disk_acknowledges_nothing_that_is_not_synced() {
         for room in 0..4 {
-            let (disk, router) = (MemDisk::new(), Kept::default());
+            let disk = MemDisk::new();
+            let router = Kept::default();
             let mut persist = persist(&disk);
             (1..20).for_each(|step| disk.fail_at(disk.steps() + room + step, 28));
             let ToWal::Save(mut append) = batch(0, vec![entry(1)], None) else {
@@ -825,7 +827,8 @@ mod tests {
     /// The disk becomes full after the stop has begun.
     #[test]
     fn a_stop_does_not_wait_for_a_disk_that_becomes_full() {
-        let (disk, router) = (MemDisk::new(), Kept::default());
+        let disk = MemDisk::new();
+        let router = Kept::default();
         let mut persist = persist(&disk);
         let until = Instant::default();
         persist.handle(&mut vec![ToWal::Stopping { until }], until, &router);
@@ -839,7 +842,8 @@ mod tests {
     #[test]
     fn a_stopping_leader_with_a_full_disk_has_time_to_transfer_leadership() {
         for hands_over in [false, true] {
-            let (disk, router) = (MemDisk::new(), Kept::default());
+            let disk = MemDisk::new();
+            let router = Kept::default();
             let mut persist = full(&disk, &router);
             let member = |id| crate::shared::MemberInfo {
                 id: MemberId(id),

@@ -55,7 +55,8 @@ impl WalStage {
     }
 
     pub(super) fn step_scrubbing(&mut self, now: Instant, router: &dyn Router) {
-        let (state, counters) = (&mut self.scrubbing, &self.shared.counters);
+        let state = &mut self.scrubbing;
+        let counters = &self.shared.counters;
         if let (Step::Begin, Some(at)) = (&state.step, &mut state.step_at)
             && self.shared.wal_is_suspect.swap(false, Ordering::SeqCst)
         {

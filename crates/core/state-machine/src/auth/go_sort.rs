@@ -35,7 +35,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     }
 
     fn quick(&mut self, mut from: usize, mut to: usize, mut bad_pivots_max: u32) {
-        let (mut balanced, mut in_order) = (true, true);
+        let mut balanced = true;
+        let mut in_order = true;
         loop {
             let len = to - from;
             if len <= INSERTION_MAX {
@@ -63,7 +64,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
             }
             let (middle, was_partitioned) = self.partition(from, to, pivot);
             in_order = was_partitioned;
-            let (left, right) = (middle - from, to - middle);
+            let left = middle - from;
+            let right = to - middle;
             balanced = left.min(right) >= len / 8;
             if left < right {
                 self.quick(from, middle, bad_pivots_max);
@@ -119,7 +121,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
 
     /// Returns the pivot, and the number of swaps that were needed to find it.
     fn choose_pivot(&self, from: usize, to: usize) -> (usize, usize) {
-        let (len, mut swaps) = (to - from, 0);
+        let len = to - from;
+        let mut swaps = 0;
         let quarter = len / 4;
         let mut of = [from + quarter, from + quarter * 2, from + quarter * 3];
         if len >= LONG {
@@ -142,7 +145,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     /// of the pivot, and whether no element had to move.
     fn partition(&mut self, from: usize, to: usize, pivot: usize) -> (usize, bool) {
         self.data.swap(from, pivot);
-        let (mut left, mut right) = (from + 1, to - 1);
+        let mut left = from + 1;
+        let mut right = to - 1;
         let mut was_partitioned = true;
         loop {
             while left <= right && self.less(left, from) {
@@ -167,7 +171,8 @@ impl<T, L: Fn(&T, &T) -> bool> Sorter<'_, T, L> {
     /// smaller. Returns the index of the first greater element.
     fn partition_equal(&mut self, from: usize, to: usize, pivot: usize) -> usize {
         self.data.swap(from, pivot);
-        let (mut left, mut right) = (from + 1, to - 1);
+        let mut left = from + 1;
+        let mut right = to - 1;
         loop {
             while left <= right && !self.less(from, left) {
                 left += 1;
@@ -250,12 +255,10 @@ mod tests {
         let mut lines = 0;
         for line in GOLDEN.lines() {
             let mut words = line.split(' ').map(|word| word.parse::<u64>().unwrap());
-            let (seed, len, kinds, way) = (
-                words.next().unwrap(),
-                words.next().unwrap(),
-                words.next().unwrap(),
-                words.next().unwrap(),
-            );
+            let seed = words.next().unwrap();
+            let len = words.next().unwrap();
+            let kinds = words.next().unwrap();
+            let way = words.next().unwrap();
             let expected: Vec<u64> = words.collect();
             let mut state = seed;
             let mut data: Vec<(u64, u64)> = (0..len)
@@ -294,7 +297,9 @@ mod tests {
                     at.min(len - at),
                 ][way]
             };
-            let (mut values, mut fixed, mut candidate) = (Vec::from_iter((0..len).map(value)), 0, 0);
+            let mut values = Vec::from_iter((0..len).map(value));
+            let mut fixed = 0;
+            let mut candidate = 0;
             let less = std::cell::RefCell::new(|one: usize, other: usize| {
                 digest = digest
                     .wrapping_mul(1_000_003)

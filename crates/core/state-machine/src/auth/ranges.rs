@@ -272,7 +272,8 @@ mod tests {
         }
 
         fn span(&mut self, letters: u64, tidy: bool) -> (Bytes, Bytes) {
-            let (mut key, mut end) = (self.key(letters), self.key(letters));
+            let mut key = self.key(letters);
+            let mut end = self.key(letters);
             match self.below(12) {
                 0..=3 => end.clear(),
                 4 => end = vec![0],
@@ -294,12 +295,11 @@ mod tests {
 
     fn answers(seed: u64, tie_break: TieBreak) -> String {
         let mut chance = Chance(seed);
-        let (letters, count, tidy) = (
-            2 + seed % 12,
-            1 + seed * 7 % (6 + seed / 3),
-            !seed.is_multiple_of(3),
-        );
-        let (mut read, mut write) = (Vec::new(), Vec::new());
+        let letters = 2 + seed % 12;
+        let count = 1 + seed * 7 % (6 + seed / 3);
+        let tidy = !seed.is_multiple_of(3);
+        let mut read = Vec::new();
+        let mut write = Vec::new();
         for _ in 0..count {
             let (key, end) = chance.span(letters, tidy);
             let kind = chance.below(3);

@@ -60,7 +60,8 @@ impl Machine {
         let version = self.shared.membership.version;
         let stored = self.options.checkpoint_persist || version >= Some(Version::new(3, 6, 0));
         for checkpoint in &request.checkpoints {
-            let (id, remaining) = (LeaseId(checkpoint.id), checkpoint.remaining_ttl);
+            let id = LeaseId(checkpoint.id);
+            let remaining = checkpoint.remaining_ttl;
             let Some(lease) = self.leases.set_remaining(id, remaining) else {
                 continue;
             };

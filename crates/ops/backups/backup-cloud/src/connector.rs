@@ -58,10 +58,8 @@ impl Connector {
     }
 
     async fn send(&self, mut request: HttpRequest) -> Result<reqwest::Response, BoxError> {
-        let (has_tls, is_local) = (
-            request.uri().scheme_str() != Some("http"),
-            is_loopback(request.uri()),
-        );
+        let has_tls = request.uri().scheme_str() != Some("http");
+        let is_local = is_loopback(request.uri());
         if !has_tls && !self.allows_http && !is_local {
             return Err("the URL has no TLS".into());
         }
@@ -160,7 +158,8 @@ impl HttpService for Connector {
 /// one value.
 fn longest_value(body: &[u8]) -> u64 {
     let mut reader = quick_xml::Reader::from_reader(body);
-    let (mut start, mut longest) = (0, 0);
+    let mut start = 0;
+    let mut longest = 0;
     loop {
         match reader.read_event() {
             Ok(Event::Start(_) | Event::End(_)) => {

@@ -66,7 +66,8 @@ impl Bucket {
 
     /// Stores an object. It appears only when it is complete.
     pub fn upload(&self, path: &str, content: &mut dyn Read) -> io::Result<()> {
-        let (path, first) = (self.path(path)?, read_part(content)?);
+        let path = self.path(path)?;
+        let first = read_part(content)?;
         if first.len() < PART_BYTES {
             return self.wait(self.store.put(&path, first.into())).map(drop);
         }

@@ -56,10 +56,8 @@ impl Location {
         if let Some(cluster_id) = found {
             return Ok(cluster_id);
         }
-        let (mut text, current) = (
-            format!("choose one of the clusters in {}:", self.url),
-            self.current_clusters()?,
-        );
+        let mut text = format!("choose one of the clusters in {}:", self.url);
+        let current = self.current_clusters()?;
         for cluster_id in all {
             let inventory = self.archive(cluster_id).inventory()?;
             let newest = match (inventory.newest(), inventory.catalog.complete().next_back()) {

@@ -30,7 +30,8 @@ impl Directory {
 
 impl Target for Directory {
     fn write(&self, path: &str, content: &mut dyn Read) -> io::Result<()> {
-        let (mut part, path) = (self.0.join(format!("{path}{PART}")), self.0.join(path));
+        let mut part = self.0.join(format!("{path}{PART}"));
+        let path = self.0.join(path);
         let dir = disk::parent(&path);
         create_dir(&dir, &self.0).map_err(|error| self.explain(error))?;
         if part.exists() {

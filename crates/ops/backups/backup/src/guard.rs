@@ -269,7 +269,8 @@ mod tests {
         ] {
             for (at, content) in contents.into_iter().enumerate() {
                 let dir = tempfile::tempdir().unwrap();
-                let (data, target) = (dir.path(), dir.path().join("target"));
+                let data = dir.path();
+                let target = dir.path().join("target");
                 let location = Location::open(target.to_str().unwrap()).unwrap();
                 fs::create_dir(data.join("member")).unwrap();
                 if past == "upgraded" {
@@ -287,7 +288,8 @@ mod tests {
                 }
                 prepare(&location, content);
                 let count = || fs::read_dir(&target).map(Iterator::count).ok();
-                let (before, guard) = (count(), Guard::load(data, &location));
+                let before = count();
+                let guard = Guard::load(data, &location);
                 let is_written = guard.adopt(&location, &|| peers.clone()).is_ok()
                     && guard
                         .protect(location)

@@ -39,10 +39,8 @@ pub struct Heartbeat {
 impl Heartbeat {
     fn name(&self) -> String {
         let chain = self.end.map(|(chain, _)| Folder { chain, part: 0 }.to_string());
-        let (end, idle) = (
-            self.end.map(|(_, end)| end.name()),
-            self.idle.map(|idle| idle.name()),
-        );
+        let end = self.end.map(|(_, end)| end.name());
+        let idle = self.idle.map(|idle| idle.name());
         let rest = [chain, end, idle].map(Option::unwrap_or_default).join("_");
         format!(
             "{:010}_{}s_{:08x}_{rest}.beat",

@@ -91,7 +91,8 @@ impl History {
             self.values = self.values.take().map(|_| Values::default());
         }
         let oldest = snapshot.content.compact_revision;
-        let (mut keys, mut changes) = (BTreeMap::new(), Vec::new());
+        let mut keys = BTreeMap::new();
+        let mut changes = Vec::new();
         let mut vanished = self.keys.clone();
         snapshot.scan(range, |at, key, pair| {
             let revision = at.rev.main;

@@ -210,7 +210,8 @@ impl Inventory {
     }
 
     fn span<'a>(&'a self, to: Point, files: Vec<&'a LogFile>) -> Option<Span<'a>> {
-        let (chain, backups) = (files[0].folder.chain, || self.catalog.complete());
+        let chain = files[0].folder.chain;
+        let backups = || self.catalog.complete();
         // Backups from other histories may have the same indexes. We therefore only consider the backups from the one
         // at which this chain starts (its root) up to the next fork.
         let root = |chain: Chain| {
@@ -219,12 +220,10 @@ impl Inventory {
                 .find(|id| id.nonce == chain.root)
         };
         let mut chains = self.files.iter().map(|file| file.folder.chain);
-        let (first, fork) = (
-            root(chain),
-            chains
-                .find(|later| later.is_fork && later.number > chain.number)
-                .and_then(root),
-        );
+        let first = root(chain);
+        let fork = chains
+            .find(|later| later.is_fork && later.number > chain.number)
+            .and_then(root);
         let linked = backups()
             .filter(|(entry, _)| {
                 Some(entry.id) == first || Some(entry.id) > first && fork.is_none_or(|fork| entry.id < fork)
@@ -268,7 +267,8 @@ impl Inventory {
 
     /// The gaps, oldest first. If no span can be restored, all the log files together count as one gap.
     pub fn gaps(&self) -> Vec<Gap> {
-        let (spans, mut gaps) = (self.spans(), Vec::new());
+        let spans = self.spans();
+        let mut gaps = Vec::new();
         let Some(mut before) = spans.first() else {
             let from = self
                 .files
@@ -571,7 +571,8 @@ impl Inventory {
     /// Pairs each backup with the reasons to keep it. A backup with no reasons can be deleted. Backups from an earlier
     /// history may be the only copy of lost data, so they are kept until an operator deletes them.
     pub fn plan(&self, policy: &Policy, now: i64) -> Vec<(&Entry, Vec<Reason>)> {
-        let (mut plan, first) = (self.catalog.plan(policy, now), self.first_after_reset());
+        let mut plan = self.catalog.plan(policy, now);
+        let first = self.first_after_reset();
         // Always keep the backup from which the end of the log archive is replayed. A backup with a later timestamp
         // isn't necessarily a substitute, because that timestamp could be wrong.
         let last_base = self.spans().last().and_then(|span| Some(span.bases.last()?.1.id));
@@ -593,7 +594,8 @@ impl Inventory {
         let Some(start) = self.catalog.retention_start(policy, now) else {
             return Vec::new();
         };
-        let (base, spans) = (self.catalog.log_base(start), self.spans());
+        let base = self.catalog.log_base(start);
+        let spans = self.spans();
         let first_needed = |span: &Span<'_>| {
             let is_kept =
                 |entry: &Entry| entry.id.time > start || base.is_none_or(|base| entry.id >= base.id);
@@ -646,7 +648,8 @@ impl Inventory {
 /// Whether `point` could lie within the file, judging by the file's name. Only a replay can check the fingerprint of an
 /// entry in the middle of a file.
 fn may_contain(file: &LogFile, point: &Point) -> bool {
-    let (from, to) = (&file.from, &file.to);
+    let from = &file.from;
+    let to = &file.to;
     match [from, to].into_iter().find(|end| end.index == point.index) {
         Some(end) => end.fingerprint == point.fingerprint,
         None => {

@@ -110,7 +110,8 @@ struct LimitedReader<'a, R>(R, &'a Limited);
 
 impl<R: Read> Read for LimitedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (step, limited) = (buffer.len().min(STEP_BYTES_MAX), self.1);
+        let step = buffer.len().min(STEP_BYTES_MAX);
+        let limited = self.1;
         let bytes = self.0.read(&mut buffer[..step])?;
         if !limited.is_lifted.load(Ordering::Relaxed) {
             let pause = lock(&limited.bucket).take(bytes, limited.started_at.elapsed());
@@ -136,7 +137,8 @@ mod tests {
 
     #[test]
     fn a_transfer_keeps_to_the_rate_and_saves_up_only_a_short_burst() {
-        let (mut bucket, mut now) = (TokenBucket::new(RateLimit(1 << 20)), Duration::ZERO);
+        let mut bucket = TokenBucket::new(RateLimit(1 << 20));
+        let mut now = Duration::ZERO;
         for idle_seconds in [0, 3600] {
             now += Duration::from_secs(idle_seconds);
             let start = now;

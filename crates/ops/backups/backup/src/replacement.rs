@@ -51,7 +51,8 @@ impl Replacements {
 
     /// The records that have led to the cluster `id`, through any number of recoveries.
     pub fn leading_to(&self, id: u64) -> BTreeSet<Record> {
-        let (mut found, mut pending) = (BTreeSet::new(), vec![id]);
+        let mut found = BTreeSet::new();
+        let mut pending = vec![id];
         while let Some(new) = pending.pop() {
             let older = self.before(new).into_iter();
             pending.extend(older.filter(|old| found.insert(Record { old: *old, new })));
@@ -61,7 +62,8 @@ impl Replacements {
 
     /// The clusters that have replaced the cluster `id`, and their own replacements, except for those that it disregards.
     pub fn after(&self, id: u64) -> BTreeSet<u64> {
-        let (mut found, mut pending) = (BTreeSet::new(), vec![id]);
+        let mut found = BTreeSet::new();
+        let mut pending = vec![id];
         while let Some(old) = pending.pop() {
             let holds = |new: &u64| *new != id && !self.names.contains(&disregard_name(old, *new));
             pending.extend(
@@ -85,7 +87,8 @@ impl Location {
 
     /// The IDs of the clusters that have files in the target, and that no other cluster has replaced.
     pub fn current_clusters(&self) -> Result<Vec<u64>, Error> {
-        let (mut clusters, replacements) = (self.clusters()?, self.replacements()?);
+        let mut clusters = self.clusters()?;
+        let replacements = self.replacements()?;
         clusters.retain(|id| replacements.after(*id).is_empty());
         Ok(clusters)
     }

@@ -123,7 +123,8 @@ impl Replayer {
                     self.apply_entry(entry)?;
                 }
             }
-            let (events, store) = (self.machine.publish().events, self.machine.store());
+            let events = self.machine.publish().events;
+            let store = self.machine.store();
             let pending = store.pending();
             if store.is_compacting() || pending.bytes > PENDING_BYTES_MAX || pending.ops > PENDING_OPS_MAX {
                 self.commit()?;

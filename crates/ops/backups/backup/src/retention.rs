@@ -181,10 +181,13 @@ mod tests {
             // Each bit of the seed turns one unit (such as weekly) on or off, so the seeds cover every combination.
             let counts: [usize; 5] =
                 std::array::from_fn(|unit| (seed as usize >> unit & 1) * random.usize(1..15));
-            let (days, verified_percent) = (random.i64(0..9), random.choice([2, 50, 95]).unwrap());
+            let days = random.i64(0..9);
+            let verified_percent = random.choice([2, 50, 95]).unwrap();
             let keep = Unit::ALL.map(|unit| format!("{}={}", unit.name(), counts[unit as usize]));
             let policy = Policy::parse(&format!("{days}d"), &keep.join(",")).unwrap();
-            let (mut all, mut kept, mut time) = (Vec::new(), Vec::new(), 1_790_000_000);
+            let mut all = Vec::new();
+            let mut kept = Vec::new();
+            let mut time = 1_790_000_000;
             while time < 1_790_000_000 + 400 * DAY {
                 time += match random.u8(..100) {
                     0 => 20 * DAY,

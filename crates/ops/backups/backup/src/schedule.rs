@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn backups_do_not_expire_in_the_first_day_after_a_jump_of_the_clock() {
-        let (schedule, year) = (Schedule::parse("1d").unwrap(), 365 * DAY);
+        let schedule = Schedule::parse("1d").unwrap();
+        let year = 365 * DAY;
         let times = [0, 30 * DAY, 31 * DAY, 33 * DAY, year, year + 60];
         for (now, expected, case) in [
             (33 * DAY + 5, 33 * DAY + 5, "the clock is right"),

@@ -63,7 +63,8 @@ pub fn check(dir: &Path, wal_dir: Option<&Path>, progress: OnProgress<'_>) -> Re
 /// For `doctor --preflight`, looks for data in a member's files that etcd accepts but Mainstay refuses. This takes no
 /// lock, so it also works while the member is running.
 pub fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doctor::Files {
-    let (disk, mut files) = (RealDisk::shared(), doctor::Files::default());
+    let disk = RealDisk::shared();
+    let mut files = doctor::Files::default();
     if !matches!(wal::exists(&*disk, wal_dir), Ok(false)) {
         // Try twice, because a running member may change its WAL while we read it.
         let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
@@ -227,7 +228,8 @@ fn problem(error: &impl std::fmt::Display, is_damage: bool) -> String {
 
 /// Reads the whole WAL. The error is a sentence for the operator.
 fn read_log(files: &Files) -> Result<Log, String> {
-    let (disk, dir) = (&*files.disk, &*files.wal_dir);
+    let disk = &*files.disk;
+    let dir = &*files.wal_dir;
     if !wal::exists(disk, dir).map_err(|error| error.to_string())? {
         return Err(format!(
             "there is no WAL in {}; if the member has a --wal-dir, give it here as well, otherwise {REPAIR}",
@@ -283,7 +285,8 @@ fn check_snapshot_files(files: &Files, report: &mut Report) -> Result<(), Error>
 /// Checks the pages of the data file, then its content, then whether it fits the WAL.
 fn check_data_file(files: &Files, db: &Db, log: Option<&Log>, report: &mut Report, progress: OnProgress<'_>) {
     let path = files.db.display();
-    let (mut done, total) = (0, db.size_in_use());
+    let mut done = 0;
+    let total = db.size_in_use();
     let violations = db.check_from(None, &mut |bytes| {
         done += bytes;
         progress(done, total);
@@ -392,7 +395,9 @@ fn compare(
     term: Term,
     report: &mut Report,
 ) -> Result<(), String> {
-    let (disk, dir, db) = (&*files.disk, &*files.wal_dir, files.db.display());
+    let disk = &*files.disk;
+    let dir = &*files.wal_dir;
+    let db = files.db.display();
     let newest = log.valid.last().cloned().unwrap_or_default();
     let last = log.summary.last_index.max(newest.index);
     if applied > last {

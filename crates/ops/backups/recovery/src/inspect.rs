@@ -90,7 +90,8 @@ fn load(path: &Path, wal: Option<PathBuf>, scratch: &Path, facts: &mut Facts) ->
 fn describe_broken(path: &Path, work_dir: &Path, facts: &mut Facts) -> Result<(), Error> {
     std::os::unix::fs::symlink(path, work_dir.join(format!("{0:016x}-{0:016x}.wal", 0)))
         .map_err(Error::at(work_dir))?;
-    let (mut entries, mut last) = (0u64, None);
+    let mut entries = 0u64;
+    let mut last = None;
     let mut count = |found| {
         if let Salvaged::Record(Record::Entry(entry)) = found {
             (entries, last) = (entries + 1, Some(entry.index));

@@ -255,7 +255,9 @@ impl Local {
         members: &mut Members,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Files, Error> {
-        let (disk, wal_dir, mut path) = (&*dirs.disk, dirs.wal_dir(), dirs.data_file());
+        let disk = &*dirs.disk;
+        let wal_dir = dirs.wal_dir();
+        let mut path = dirs.data_file();
         // If the default WAL directory has a join marker, `rejoin` has deliberately moved away the data file that
         // belonged to this WAL. A missing data file then doesn't count as damage.
         let has_wal = wal::exists(disk, &wal_dir)? && !dirs.exists(&wal_dir.join(wal::JOIN_MARKER))?;
@@ -441,7 +443,10 @@ mod tests {
             kind: EntryKind::Normal,
             data: data.into(),
         };
-        let (success, request_txn, txn, compaction) = (2, 4, 6, 7);
+        let success = 2;
+        let request_txn = 4;
+        let txn = 6;
+        let compaction = 7;
         let nested = (0..200).fold(Vec::new(), |inner, _| wrap(success, &wrap(request_txn, &inner)));
         assert!(is_write(&entry(wrap(txn, &nested))));
         assert!(!is_write(&entry(wrap(compaction, &[]))));

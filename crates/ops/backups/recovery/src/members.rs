@@ -71,7 +71,8 @@ impl Members {
             let Ok(change) = ConfChange::decode(entry.data.clone()) else {
                 continue;
             };
-            let (id, kind) = (MemberId(change.node_id()), change.r#type());
+            let id = MemberId(change.node_id());
+            let kind = change.r#type();
             if kind == ConfChangeType::ConfChangeRemoveNode {
                 self.removed.extend((entry.index <= commit).then_some(id));
                 continue;

@@ -20,7 +20,8 @@ impl Directories {
     /// Whether the WAL has everything that follows the entry with this index and term. That is the case if it contains
     /// either the entry itself or a snapshot record for it. Index zero stands for the empty store.
     pub fn wal_continues(&self, (index, term): (LogIndex, Term)) -> Result<bool, Error> {
-        let (disk, dir) = (&*self.disk, self.wal_dir());
+        let disk = &*self.disk;
+        let dir = self.wal_dir();
         let Some(start) = wal::snapshot_record_before(disk, &dir, index)? else {
             return Ok(false);
         };
@@ -32,7 +33,9 @@ impl Directories {
     /// Finds the entries that come after a damaged part of the WAL. A starting member would mistake the damage for the
     /// end of the WAL, and so lose these entries. `applied` is the last entry in the member's data file.
     pub fn hidden_entries(&self, applied: LogIndex) -> Result<Option<RangeInclusive<LogIndex>>, Error> {
-        let (disk, dir, mut end) = (&*self.disk, self.wal_dir(), LogIndex::ZERO);
+        let disk = &*self.disk;
+        let dir = self.wal_dir();
+        let mut end = LogIndex::ZERO;
         let readable = readable_end(&wal::check(disk, &dir)?);
         wal::salvage(disk, &dir, &mut |found| {
             if let Salvaged::Record(Record::Entry(entry)) = found {
@@ -103,7 +106,8 @@ impl Directories {
 
     /// Adds the members that any readable WAL record mentions. Use this when the data file can't be read.
     pub fn add_members_in_wal(&self, members: &mut Members) -> Result<(), Error> {
-        let (mut changes, mut commit) = (Vec::new(), LogIndex::ZERO);
+        let mut changes = Vec::new();
+        let mut commit = LogIndex::ZERO;
         wal::salvage(&*self.disk, &self.wal_dir(), &mut |found| match found {
             Salvaged::Record(Record::Entry(entry)) if entry.kind == EntryKind::ConfChange => {
                 changes.push(entry)
@@ -201,7 +205,8 @@ impl Directories {
         reason: aside::Reason,
         unix_ms: u64,
     ) -> Result<Option<PathBuf>, Error> {
-        let (file, mut kept) = (self.data_file(), None);
+        let file = self.data_file();
+        let mut kept = None;
         if self.exists(&file)? {
             self.check_unused(&file)?;
             let old = self.unused_folder(reason, unix_ms)?;

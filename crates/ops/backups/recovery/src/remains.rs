@@ -71,7 +71,8 @@ impl Directories {
     /// Salvages the WAL entries after the one with this index and term. `None` if the WAL belongs to a different
     /// history.
     pub fn remains_after(&self, base: (LogIndex, Term)) -> Result<Option<Remains>, Error> {
-        let (mut reader, dir) = (Reader::new(base), self.wal_dir());
+        let mut reader = Reader::new(base);
+        let dir = self.wal_dir();
         if wal::exists(&*self.disk, &dir)? {
             wal::salvage(&*self.disk, &dir, &mut |found| reader.add(found))?;
         }
@@ -174,7 +175,8 @@ impl Reader {
     }
 
     fn finish(self) -> Option<Remains> {
-        let (mut remains, (index, term)) = (self.remains, self.base);
+        let mut remains = self.remains;
+        let (index, term) = self.base;
         let has_other_term = term != Term::ZERO && self.term_at_base.is_some_and(|found| found != term);
         // A restored cluster starts again at term 1, with data that didn't come from any log entry, and it may keep its
         // cluster and member IDs. Files from before and after a restore can therefore have matching indexes and terms
@@ -210,7 +212,8 @@ mod tests {
     /// overwritten with `filler`. The result lists the salvaged entries that follow entry 3 of term 2, and then the
     /// WAL's last index.
     fn salvage(written: &str, filler: u8, covers_header: bool) -> String {
-        let (disk, dir) = (MemDisk::new().shared(), Path::new("/data/member/wal"));
+        let disk = MemDisk::new().shared();
+        let dir = Path::new("/data/member/wal");
         disk.create_dir_all(Path::new("/data/member")).unwrap();
         let mut wal = Wal::create(&disk, dir, b"IDs").unwrap();
         for word in written.split(' ') {
@@ -298,7 +301,8 @@ mod tests {
         stamp.put(&mut header);
         // The header is field 100 of a request.
         let data = [&[0xa2, 0x06, header.len() as u8], &header[..]].concat().into();
-        let (index, term) = (LogIndex(5), Term(2));
+        let index = LogIndex(5);
+        let term = Term(2);
         let mut reader = Reader::new((index, term));
         reader.add_entry(Entry {
             index,

@@ -225,10 +225,8 @@ fn witness(
     last: (LogIndex, Term),
     index: LogIndex,
 ) -> Result<Option<Witness>, Error> {
-    let (mut reader, index) = (
-        CommittedReader::new(disk.clone(), wal_dir.to_owned()),
-        index.min(last.0),
-    );
+    let mut reader = CommittedReader::new(disk.clone(), wal_dir.to_owned());
+    let index = index.min(last.0);
     for back in (0..EMPTY_ENTRIES_MAX).take_while(|back| *back < index.0) {
         let Some(entry) = reader
             .read(index - back, last)?
@@ -239,7 +237,8 @@ fn witness(
         let entry = entry?;
         // All clusters with the same settings begin with the same entries.
         if !entry.data.is_empty() && entry.term > Term(1) {
-            let (index, fingerprint) = (entry.index, backup::fingerprint(&entry));
+            let index = entry.index;
+            let fingerprint = backup::fingerprint(&entry);
             return Ok(Some(Witness {
                 index,
                 fingerprint,
@@ -344,9 +343,11 @@ impl<'a> Repair<'a> {
         let Some(identity) = local::identity(dirs, &dirs.wal_dir()) else {
             return Err(Obstacle::Lasting("its WAL can't be read".to_owned()));
         };
-        let (member_id, cluster_id) = (MemberId(identity.node_id()), identity.cluster_id());
+        let member_id = MemberId(identity.node_id());
+        let cluster_id = identity.cluster_id();
         let log = Log::read(dirs)?;
-        let (mut members, mut applied) = (Members::default(), None);
+        let mut members = Members::default();
+        let mut applied = None;
         if let Ok(Some(db)) = local::open(dirs, &dirs.data_file()) {
             drop(members.add_file(&db.snapshot()));
             applied = replay::applied_in(&db.snapshot());
@@ -526,7 +527,8 @@ impl<'a> Repair<'a> {
 
     /// A member that has just caught up by a snapshot has no entry to compare. As raft does, we then go by the term.
     fn has_only_snapshot_with(&self, theirs: Witness) -> Result<bool, Error> {
-        let (snapshot, (commit, _)) = (&self.log.snapshot, self.committed);
+        let snapshot = &self.log.snapshot;
+        let (commit, _) = self.committed;
         let fits = theirs
             .term
             .is_some_and(|term| match theirs.index.cmp(&snapshot.index) {
@@ -591,7 +593,8 @@ pub fn receive(
     mut state: wal::HardState,
 ) -> Result<(), Error> {
     let db = dirs.open_read_only(copy)?;
-    let (rows, snap_dir) = (db.snapshot(), disk::parent(&dirs.data_file()));
+    let rows = db.snapshot();
+    let snap_dir = disk::parent(&dirs.data_file());
     let (index, term) = schema::consistent_index(&rows)?;
     let members = schema::members(&rows)?.into_iter().map(Member::from_row);
     let membership = state_machine::Membership {

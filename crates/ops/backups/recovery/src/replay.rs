@@ -80,7 +80,8 @@ pub(crate) struct Log {
 
 impl Log {
     pub fn read(dirs: &Directories) -> Result<Log, Error> {
-        let (disk, dir) = (&*dirs.disk, dirs.wal_dir());
+        let disk = &*dirs.disk;
+        let dir = dirs.wal_dir();
         let snapshot = wal::valid_snapshot_records(disk, &dir)?
             .0
             .pop()
@@ -125,10 +126,8 @@ pub(crate) fn catch_up(
     let last = log.last_up_to(expected.applied.unwrap_or(log.commit));
     if end >= last.0 && end > LogIndex::ZERO {
         if let Some(damaged) = damaged.filter(|_| expected.applied.is_some_and(|applied| applied <= end)) {
-            let (copy, is_ahead) = (
-                dirs.open_read_only(path)?.snapshot(),
-                expected.applied < Some(end),
-            );
+            let copy = dirs.open_read_only(path)?.snapshot();
+            let is_ahead = expected.applied < Some(end);
             expected.check_revision(aside::revision_of(&copy)?.max(Revision(1)), is_ahead)?;
             if damaged.has_checksums() {
                 compare(&copy, damaged, is_ahead)?;
@@ -150,12 +149,14 @@ pub(crate) fn catch_up(
             "the WAL doesn't continue after entry {end}"
         )))
     })?;
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     let mut doubtful_member = None;
     let mut doubts = replayer.collect_doubts().requests;
     for entry in entries {
         let entry = entry?;
-        let (index, is_change) = (entry.index, entry.kind == EntryKind::ConfChange);
+        let index = entry.index;
+        let is_change = entry.kind == EntryKind::ConfChange;
         let is_accepted = is_change.then(|| expected.has_accepted(&entry)).flatten();
         bytes += entry.data.len() + size_of::<Entry>();
         batch.push(entry);
@@ -192,7 +193,8 @@ pub(crate) fn catch_up(
 /// The names of a bucket's rows, if they can be read. Releases differ in how they encode the values.
 fn names(rows: &Snapshot, bucket: &str) -> Option<Vec<Vec<u8>>> {
     let mut cursor = rows.cursor(bucket.as_bytes(), Wait::Block).ok()?;
-    let (mut names, mut row) = (Vec::new(), cursor.first().ok()?);
+    let mut names = Vec::new();
+    let mut row = cursor.first().ok()?;
     while let Some((name, _)) = row {
         names.push(name.to_vec());
         row = cursor.next().ok()?;
@@ -212,7 +214,8 @@ fn compare(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Ra
         }
     }
     let cursor = |rows: &Snapshot| rows.cursor(schema::KEY.as_bytes(), Wait::Block);
-    let (in_copy, in_damaged) = (schema::compactions(copy)?, schema::compactions(damaged)?);
+    let in_copy = schema::compactions(copy)?;
+    let in_damaged = schema::compactions(damaged)?;
     // Only a compaction explains why a row is in just one of the files: either that file hasn't finished it, or the row is a
     // tombstone, which some releases keep.
     let is_left_over = |key: RevKey, is_in_copy: bool| {
@@ -222,9 +225,13 @@ fn compare(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Ra
         };
         Some(key.rev.main) <= scheduled && (key.tombstone || finished < scheduled)
     };
-    let (mut ours, mut theirs) = (cursor(copy)?, cursor(damaged).ok());
-    let (mut row, mut from) = (ours.first()?, Vec::new());
-    let (mut unreadable, mut confirmed, mut has_skipped) = (Vec::new(), Revision::ZERO, false);
+    let mut ours = cursor(copy)?;
+    let mut theirs = cursor(damaged).ok();
+    let mut row = ours.first()?;
+    let mut from = Vec::new();
+    let mut unreadable = Vec::new();
+    let mut confirmed = Revision::ZERO;
+    let mut has_skipped = false;
     loop {
         // Each step is a new search, because a cursor can't go on after a damaged page.
         let found = theirs.as_mut().and_then(|cursor| cursor.seek(&from).ok());
@@ -339,8 +346,10 @@ mod tests {
             ("ABCDEFGHIJKL", b'L', "AbCDEFGHIJKLM5", "at revision 5"),
             ("ABCDEFGHIJKL", b'L', "AXCDEFGHIJKL", "at revision 3"),
         ] {
-            let (dirs, rows) = (member(&MemDisk::new(), copied), damaged_file(stored, damaged));
-            let (log, end) = (Log::read(&dirs).unwrap(), LogIndex(copied.len() as u64));
+            let dirs = member(&MemDisk::new(), copied);
+            let rows = damaged_file(stored, damaged);
+            let log = Log::read(&dirs).unwrap();
+            let end = LogIndex(copied.len() as u64);
             let outcome = catch_up(&dirs, &log, Some(&rows), &dirs.data_file(), end, 1);
             assert!(
                 format!("{outcome:?}").contains(expected),
@@ -378,8 +387,10 @@ mod tests {
             ("ABCDEfGHIJKL", "ABCDEFgHIJKL", b'F', "Ok(Some(6))"),
             ("ABCDEFGHIJKl", "ABCDEFGHIJKL", b'L', "Ok(Some(12))"),
         ] {
-            let (dirs, rows) = (member(&MemDisk::new(), logged), damaged_file(stored, damaged));
-            let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
+            let dirs = member(&MemDisk::new(), logged);
+            let rows = damaged_file(stored, damaged);
+            let log = Log::read(&dirs).unwrap();
+            let path = dirs.data.join("copy");
             let outcome = format!(
                 "{:?}",
                 catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO, 1)
@@ -396,7 +407,8 @@ mod tests {
             let mut batch = bbolt::Batch::new();
             batch.put(bucket.as_bytes(), "name".into(), "".into());
             db.commit(&batch).unwrap();
-            let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
+            let log = Log::read(&dirs).unwrap();
+            let path = dirs.data.join("copy");
             let outcome = catch_up(&dirs, &log, Some(&db.snapshot()), &path, LogIndex::ZERO, 1);
             assert!(outcome.unwrap_err().to_string().contains(bucket));
         }
@@ -410,7 +422,8 @@ mod tests {
             .unwrap()
             .unwrap()
             .snapshot();
-        let (log, path) = (Log::read(&dirs).unwrap(), dirs.data.join("copy"));
+        let log = Log::read(&dirs).unwrap();
+        let path = dirs.data.join("copy");
         catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO, 1).unwrap();
         disk::sync_parent(&*dirs.disk, &path).unwrap();
         dirs.disk = disk.crash(0, CrashMode::LoseUnsynced).shared();

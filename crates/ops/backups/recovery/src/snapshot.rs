@@ -271,7 +271,8 @@ mod tests {
     #[test]
     fn a_snapshot_with_all_its_pages_is_not_given_up() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, copy) = (dir.path().join("backup"), dir.path().join("copy"));
+        let path = dir.path().join("backup");
+        let copy = dir.path().join("copy");
         let open = |path: &Path| Db::open(&RealDisk::shared(), path, Options::default());
         drop(open(&path).unwrap());
         let pages = fs::read(&path).unwrap();

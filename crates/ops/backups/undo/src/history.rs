@@ -108,7 +108,8 @@ impl<'a> History<'a> {
             return member.read(request);
         };
         // Find the runs of wanted keys by their names, so that we only fetch the values that we need.
-        let (mut runs, mut is_in_run) = (Vec::<(Bytes, Bytes)>::new(), false);
+        let mut runs = Vec::<(Bytes, Bytes)>::new();
+        let mut is_in_run = false;
         let names = pb::RangeRequest {
             keys_only: true,
             ..request
@@ -174,7 +175,8 @@ impl<'a> History<'a> {
         if self.options.is_foreign {
             return Ok(());
         }
-        let (member, content) = (self.connect()?, &snapshot.content);
+        let member = self.connect()?;
+        let content = &snapshot.content;
         // A key that hasn't changed since the state's revision must be in that state exactly as it is now. The most
         // recently written of these keys are the likeliest to be from after a restore.
         let mut newest = BTreeSet::new();
@@ -384,7 +386,8 @@ impl<'a> History<'a> {
     /// be restored, because leases expire and locks are released all the time. If there is no such deletion, it ends
     /// with the very last one.
     pub(crate) fn deletions(&mut self, range: &pb::RangeRequest) -> Result<Vec<Deletion>, Error> {
-        let (mut recent, mut compacted) = (Vec::new(), 0);
+        let mut recent = Vec::new();
+        let mut compacted = 0;
         if !self.options.is_foreign {
             for window in std::iter::successors(Some(FIRST_WINDOW), |window| window.checked_mul(10)) {
                 let member = self.connect()?;
@@ -478,7 +481,8 @@ impl<'a> History<'a> {
             revision,
             ..range.clone()
         };
-        let (old, kept) = (self.read(at(before), None)?, self.present(at(compacted))?);
+        let old = self.read(at(before), None)?;
+        let kept = self.present(at(compacted))?;
         let lost =
             (old.into_iter()).filter(|kv| kept.binary_search_by(|other| other.key.cmp(&kv.key)).is_err());
         let keys: Vec<_> = lost.map(|kv| (kv.key, kv.lease)).collect();
@@ -588,7 +592,8 @@ async fn replay(
     'watch: loop {
         // A deletion at the revision of the compaction is of no use, since the state before it is gone.
         let start = (newest - window).max(*compacted) + 1;
-        let (mut deletions, is_all) = (Vec::new(), start == *compacted + 1);
+        let mut deletions = Vec::new();
+        let is_all = start == *compacted + 1;
         if start > newest {
             return Ok((deletions, is_all));
         }

@@ -174,7 +174,8 @@ fn in_order(objects: &[Object]) -> Vec<&Object> {
         dependents: BTreeMap<&'a str, Vec<&'a Object>>,
     }
 
-    let (mut ranked, mut family) = (Vec::from_iter(objects), Family::default());
+    let mut ranked = Vec::from_iter(objects);
+    let mut family = Family::default();
     ranked.sort_by_key(|object| object.rank());
     for &object in &ranked {
         family
@@ -363,7 +364,8 @@ fn select(objects: Vec<Object>, plan: &mut Plan) -> Vec<Object> {
         .iter()
         .map(|object| object.is_transient(&objects))
         .collect();
-    let (mut selected, mut left_out) = (Vec::new(), BTreeMap::<String, usize>::new());
+    let mut selected = Vec::new();
+    let mut left_out = BTreeMap::<String, usize>::new();
     for (object, is_transient) in objects.into_iter().zip(transient) {
         if object.resource == "pods" && object.fields.is_object() && object.owners().is_empty() {
             plan.warnings.push(format!(
@@ -428,7 +430,8 @@ fn conflicts(history: &History<'_>, root: &str, objects: &[&Object]) -> Result<V
         )
     };
     let of = |resource| objects.iter().filter(move |object| object.resource == resource);
-    let (mut warnings, mut taken) = (Vec::new(), BTreeMap::new());
+    let mut warnings = Vec::new();
+    let mut taken = BTreeMap::new();
     if of(SERVICES).next().is_some() {
         for kv in read(format!("{SERVICES}/"))? {
             let name = String::from_utf8_lossy(&kv.key[root.len() + SERVICES.len() + 1..]).into_owned();

@@ -20,7 +20,8 @@ pub(crate) fn plan(history: &mut History<'_>, revision: Option<i64>) -> Result<U
         Changed::Default => revision.is_some(),
         changed => changed == Changed::Overwrite,
     };
-    let (mut plan, mut earlier) = (Plan::default(), Vec::new());
+    let mut plan = Plan::default();
+    let mut earlier = Vec::new();
     let (revision, deleted) = match revision {
         Some(revision) => (revision, None),
         None => {
@@ -53,7 +54,10 @@ pub(crate) fn plan(history: &mut History<'_>, revision: Option<i64>) -> Result<U
 /// Points out keys that were deleted before the last of `deletions`, as happens when a script deletes keys one by one.
 /// `known` are the keys that exist, or that the plan covers.
 fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Vec<String> {
-    let (mut near, mut far, mut before, mut written) = (BTreeSet::new(), BTreeSet::new(), 0, 0);
+    let mut near = BTreeSet::new();
+    let mut far = BTreeSet::new();
+    let mut before = 0;
+    let mut written = 0;
     for deletion in deletions.iter().rev() {
         // An older state lacks the last values of the keys that were deleted later, so one command can't restore both.
         let is_near = deletion.before >= written;
@@ -70,11 +74,13 @@ fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Vec<St
         written = written.max(deletion.written);
     }
     let near = near.first().map(|first| {
-        let (total, first) = (count(near.len(), "key"), shown(first));
+        let total = count(near.len(), "key");
+        let first = shown(first);
         format!("This leaves out {total} deleted just before, such as {first}. To go further back, add --revision={before} --deleted-only.")
     });
     let far = far.first().map(|first| {
-        let (total, first) = (count(far.len(), "key"), shown(first));
+        let total = count(far.len(), "key");
+        let first = shown(first);
         format!("Older deletions removed {total}, such as {first}. To get those back, give their names as the prefix.")
     });
     near.into_iter().chain(far).collect()

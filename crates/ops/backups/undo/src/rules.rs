@@ -126,10 +126,8 @@ mod tests {
 
     #[test]
     fn locks_elections_and_doomed_objects_are_left_alone() {
-        let (held, doomed) = (
-            r#"{"spec":{"holderIdentity":"a"}}"#,
-            r#"{"metadata":{"deletionTimestamp":"x"}}"#,
-        );
+        let held = r#"{"spec":{"holderIdentity":"a"}}"#;
+        let doomed = r#"{"metadata":{"deletionTimestamp":"x"}}"#;
         for (key, old, now, expected) in [
             ("app/a", ("1", 0), None, None),
             ("app/a", ("1", 26), None, None),

@@ -323,7 +323,8 @@ impl Newcomer {
             return Err(reason);
         }
         let own = self.report();
-        let (mut tickets, mut silent) = (BTreeMap::new(), Vec::new());
+        let mut tickets = BTreeMap::new();
+        let mut silent = Vec::new();
         for (name, url) in &self.list {
             let report = match self.answers.get(name) {
                 _ if *name == self.name => &own,

@@ -266,7 +266,8 @@ impl<'a> Cluster<'a> {
         strangers: BTreeSet<String>,
         needed: LogIndex,
     ) -> Cluster<'a> {
-        let (mut reports, mut newcomers) = (BTreeMap::new(), Vec::new());
+        let mut reports = BTreeMap::new();
+        let mut newcomers = Vec::new();
         for (url, answer) in &survey.answers {
             // Trust a process's URL only if asking that URL has led us to it.
             let Some(report) = answer.report().filter(|report| report.url == *url) else {
@@ -308,7 +309,8 @@ impl<'a> Cluster<'a> {
     /// Whether a later state of our own history has removed us. Nobody's word counts while we have a quorum, or while
     /// enough voters to form one still take us for a member.
     fn has_removed_us(&self) -> bool {
-        let (mut is_claimed, mut supporters) = (false, BTreeSet::from([self.own.id]));
+        let mut is_claimed = false;
+        let mut supporters = BTreeSet::from([self.own.id]);
         for (url, _, other) in self
             .survey
             .running()
@@ -436,7 +438,8 @@ impl<'a> Cluster<'a> {
         if let Some(reason) = self.refusal(newcomer) {
             return Some(Step::Wait(reason));
         }
-        let (old, Report { name, url, .. }) = (self.predecessor(newcomer)?, newcomer);
+        let old = self.predecessor(newcomer)?;
+        let Report { name, url, .. } = newcomer;
         if old.id.is_replica() {
             return Some(Step::Wait(format!(
                 "{name}={url} has the name or the address of the read replica {}; remove that with 'member remove'",

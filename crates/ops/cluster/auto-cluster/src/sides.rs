@@ -30,7 +30,8 @@ impl Sides {
 
     /// Sorts the answers of a round, and tells `fence` what they say about our cluster.
     pub(crate) fn sort(&mut self, survey: &Survey, own: &Running, fence: &mut Fence, now: Duration) {
-        let (was_apart, before) = (std::mem::take(&mut self.apart_since), self.strangers.clone());
+        let was_apart = std::mem::take(&mut self.apart_since);
+        let before = self.strangers.clone();
         // A stranger that is silent for a round is still one when it answers again.
         self.strangers
             .retain(|url, _| survey.answers.get(url).is_some_and(|it| it.report().is_none()));

@@ -159,7 +159,8 @@ mod tests {
 
     #[test]
     fn a_learner_is_promoted_after_five_healthy_seconds_beside_a_healthy_quorum() {
-        let (mut streaks, id) = (Streaks::default(), MemberId(1));
+        let mut streaks = Streaks::default();
+        let id = MemberId(1);
         for (seconds, is_healthy, healthy_voters, obstacle) in [
             (0, false, 4, Some(Obstacle::Behind)),
             (5, false, 4, Some(Obstacle::Behind)),

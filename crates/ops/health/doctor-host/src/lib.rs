@@ -28,7 +28,8 @@ pub use settings::client_certificate;
 /// The facts about the member that this process runs.
 pub fn of_this_process(config: &Config) -> Host {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let (root, groups) = (Path::new("/sys/fs/cgroup"), read("/proc/self/cgroup"));
+    let root = Path::new("/sys/fs/cgroup");
+    let groups = read("/proc/self/cgroup");
     Host {
         kind: Some(installation::Kind::of_this_process()),
         boot_id: read("/proc/sys/kernel/random/boot_id").trim().to_owned(),

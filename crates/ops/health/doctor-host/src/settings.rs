@@ -91,7 +91,8 @@ fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
     if let Some(feature) = file.unsupported() {
         return Some(format!("it has {feature}"));
     }
-    let (server, client) = ((Use::Server, "a server"), (Use::Client, "a client"));
+    let server = (Use::Server, "a server");
+    let client = (Use::Client, "a client");
     let of_peers = "members of Mainstay with the same --peer-trusted-ca-file";
     let (verifiers, roles) = match flag {
         _ if info.trusted_ca_file.is_empty() => return None,

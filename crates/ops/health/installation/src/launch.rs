@@ -160,7 +160,8 @@ impl Launch {
 
     /// Parses the settings as the server does.
     pub fn load(self, machine: Machine<'_>) -> Result<Installation, Error> {
-        let (config_file, unreadable) = (RefCell::new(None), RefCell::new(None));
+        let config_file = RefCell::new(None);
+        let unreadable = RefCell::new(None);
         let read_file = |path: &str| {
             let path = self.locate(machine, Path::new(path)).ok_or(ErrorKind::NotFound)?;
             config_file.replace(Some(path.clone()));
@@ -223,7 +224,8 @@ impl Launch {
             let hidden = || self.unsupported(format!("{} is not on a hostPath volume", dir.display()));
             *dir = self.locate(machine, dir).ok_or_else(hidden)?;
         }
-        let (join, discovery) = (&mut config.join, &mut config.discovery);
+        let join = &mut config.join;
+        let discovery = &mut config.discovery;
         let mut files = vec![
             &mut join.cacert,
             &mut join.cert,
@@ -396,7 +398,8 @@ impl Installation {
     }
 
     fn essential_flags(&self) -> Vec<String> {
-        let (config, tls) = (&self.config, &self.config.peer_tls);
+        let config = &self.config;
+        let tls = &self.config.peer_tls;
         let urls = |urls: &[config::Url]| Vec::from_iter(urls.iter().map(ToString::to_string)).join(",");
         let flags = [
             ("name", config.name.clone()),
@@ -449,7 +452,8 @@ pub(crate) fn flag_name(arg: &str) -> Option<&str> {
 
 /// Quotes flags for a shell, and leaves out passwords.
 fn printable(args: &[String]) -> String {
-    let (mut kept, mut args) = (Vec::new(), args.iter());
+    let mut kept = Vec::new();
+    let mut args = args.iter();
     while let Some(arg) = args.next() {
         if !flag_name(arg).is_some_and(|name| name.ends_with("password")) {
             kept.push(quote(arg));

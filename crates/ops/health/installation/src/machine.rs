@@ -75,7 +75,8 @@ pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
 /// network mount that hangs, which is just when the operator needs our commands. So we don't wait for long.
 pub(crate) fn identify(path: &Path) -> Lookup<(u64, u64)> {
     const PATIENCE: Duration = Duration::from_millis(500);
-    let (path, (sender, receiver)) = (path.to_owned(), mpsc::channel());
+    let path = path.to_owned();
+    let (sender, receiver) = mpsc::channel();
     let _ = thread::Builder::new().spawn(move || drop(sender.send(path.metadata())));
     match receiver.recv_timeout(PATIENCE) {
         Ok(Ok(file)) => Lookup::Found((file.dev(), file.ino())),

@@ -69,7 +69,8 @@ impl Kind {
 /// wrong.
 fn kind_of(dir: &Path, pid: u32) -> Kind {
     let text = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
-    let (status, env) = (text("status"), environment(dir).unwrap_or_default());
+    let status = text("status");
+    let env = environment(dir).unwrap_or_default();
     let field = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         line.and_then(|values| values.split_whitespace().last())

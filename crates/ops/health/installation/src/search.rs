@@ -97,7 +97,8 @@ impl Search {
 /// If there is no member, if there are several, or if the settings of a possible member cannot be read. The server's
 /// default data directory is used only if it holds data.
 pub fn find(search: &Search) -> Result<Installation, Error> {
-    let (machine, asked) = (search.machine(), search.launch());
+    let machine = search.machine();
+    let asked = search.launch();
     let mut found = Found::collect(machine);
     if DESCRIBING_FLAGS.iter().any(|flag| asked.sets(flag)) {
         let mut given = search.given()?;
@@ -213,7 +214,8 @@ impl Found {
         }
         if members.len() > 1 {
             let describe = |member: &Installation| {
-                let (name, dir) = (&member.config.name, member.config.data_dir.display());
+                let name = &member.config.name;
+                let dir = member.config.data_dir.display();
                 format!("{name} with --data-dir={dir}, from {}", member.origin)
             };
             return Err(Error::Several(members.iter().map(describe).collect()));
@@ -287,7 +289,8 @@ fn is_configured(member: &Installation) -> bool {
 
 /// Whether both describe the same member, as far as a recovery is concerned.
 fn is_equal(one: &Installation, other: &Installation) -> bool {
-    let (one, other) = (&one.config, &other.config);
+    let one = &one.config;
+    let other = &other.config;
     let has_same_wal = match (&one.wal_dir, &other.wal_dir) {
         (Some(one), Some(other)) => is_same(one, other),
         (one, other) => one == other,
@@ -299,7 +302,8 @@ fn is_equal(one: &Installation, other: &Installation) -> bool {
 }
 
 fn overlaps(one: &Installation, other: &Installation) -> bool {
-    let (one, other) = (&one.config, &other.config);
+    let one = &one.config;
+    let other = &other.config;
     one.initial_advertise_peer_urls == other.initial_advertise_peer_urls
         || is_same(&one.data_dir, &other.data_dir)
 }

@@ -195,7 +195,8 @@ pub(crate) fn read_variables(text: &str, env: &mut Env) {
 /// Expands specifiers such as `%H`. An unknown specifier is turned into an unresolved variable, which `launch` rejects
 /// if it ends up in an important setting.
 fn specifiers(machine: Machine<'_>, unit: &str, text: &str) -> String {
-    let (mut done, mut chars) = (String::new(), text.chars());
+    let mut done = String::new();
+    let mut chars = text.chars();
     while let Some(c) = chars.next() {
         if c != '%' {
             done.push(c);

@@ -24,7 +24,9 @@ pub fn quote(word: &str) -> String {
 
 /// Splits at white space outside of quotes, and removes the quotes.
 pub(crate) fn split(line: &str) -> Vec<String> {
-    let (mut words, mut word, mut open) = (Vec::new(), None::<String>, None);
+    let mut words = Vec::new();
+    let mut word = None::<String>;
+    let mut open = None;
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         match (c, open) {
@@ -44,7 +46,8 @@ pub(crate) fn split(line: &str) -> Vec<String> {
 
 /// Splits text into lines, dropping comments and joining each line that ends in a backslash with the next.
 pub(crate) fn lines(text: &str) -> Vec<String> {
-    let (mut all, mut current) = (Vec::new(), String::new());
+    let mut all = Vec::new();
+    let mut current = String::new();
     for line in text
         .lines()
         .filter(|line| !line.trim_start().starts_with(['#', ';']))
@@ -65,7 +68,8 @@ pub(crate) fn is_name(text: &str) -> bool {
 /// Expands variables such as `${NAME}`, where `open` and `close` are the brackets around the name. If `value` returns
 /// `None` for a name, that variable is left unexpanded. `$$` stands for one dollar sign.
 pub(crate) fn expand(text: &str, [open, close]: [char; 2], value: &dyn Fn(&str) -> Option<String>) -> String {
-    let (mut done, mut rest) = (String::new(), text);
+    let mut done = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once('$') {
         done.push_str(before);
         let variable = after.strip_prefix(open).and_then(|inner| inner.split_once(close));

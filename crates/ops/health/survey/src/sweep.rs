@@ -35,7 +35,8 @@ impl Sweep {
     /// contacted any member, possibly in an earlier call of this function. No deadline is later than 1.5 times
     /// `patience` after `began`.
     pub async fn run(options: &Options, began: Instant) -> Sweep {
-        let (start, patience) = (Instant::now(), options.patience);
+        let start = Instant::now();
+        let patience = options.patience;
         let mut sweep = Sweep {
             began,
             contacts: Vec::new(),

@@ -64,9 +64,8 @@ impl Scratch {
 
     /// Copies a snapshot and verifies its checksum. A member's data file has no checksum, and is accepted too.
     pub(crate) fn copy_of(source: &Path, host: &dyn Host) -> Result<Scratch, Error> {
-        let (name, of_source) = (source.display(), |error| {
-            recovery::Error::Io(source.to_owned(), error)
-        });
+        let name = source.display();
+        let of_source = |error| recovery::Error::Io(source.to_owned(), error);
         let unpacked = SnapshotFile::open(source, &std::env::temp_dir())?;
         let meta_pages = || {
             let mut start = Vec::new();
@@ -124,7 +123,8 @@ impl Scratch {
     /// # Errors
     /// If reading or writing fails.
     pub fn save(&self, output: &mut dyn Output) -> Result<u64, Error> {
-        let (stream, (file, path)) = (self.open()?.snapshot().stream(), output.file());
+        let stream = self.open()?.snapshot().stream();
+        let (file, path) = output.file();
         let size = stream.size() + snapshot::DIGEST_BYTES;
         backup::write_snapshot(stream, file).map_err(recovery::Error::at(path))?;
         Ok(size)
@@ -178,7 +178,8 @@ impl FirstSnapshot {
         }
         let rows = db.snapshot();
         let (index, term) = schema::consistent_index(&rows).map_err(|error| source.failed(error))?;
-        let (index, term) = (index.max(LogIndex(1)), term.max(Term(1)));
+        let index = index.max(LogIndex(1));
+        let term = term.max(Term(1));
         let source_revision = new_cluster::revision_of(&rows).map_err(|error| source.failed(error))?;
         let source_revision = source_revision.max(Revision(1));
         let source_compacted = aside::compacted(&rows).map_err(|error| source.failed(error))?;

@@ -152,7 +152,8 @@ impl Replay {
 
     /// Applies at least the rows that are in the journal now. Returns false if our position is no longer in the log.
     fn catch_up(&mut self, engine: &mut dyn Engine, host: &dyn Host) -> Result<bool, Error> {
-        let (mut progress, mut end) = (Progress::new(host, "replaying", 0), None);
+        let mut progress = Progress::new(host, "replaying", 0);
+        let mut end = None;
         let start = self.position.bytes;
         loop {
             let Some(read) = engine.rows(&self.position)? else {
@@ -160,7 +161,8 @@ impl Replay {
             };
             let end = *end.get_or_insert(read.last);
             progress.total = end.bytes.saturating_sub(start);
-            let (before, mut entries) = (self.position.bytes, Vec::new());
+            let before = self.position.bytes;
+            let mut entries = Vec::new();
             for row in &read.rows {
                 let batch = self.position.advance(row);
                 let batch = batch.map_err(|damage| Error::DamagedRow(damage.to_string()))?;

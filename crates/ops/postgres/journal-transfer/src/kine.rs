@@ -193,7 +193,8 @@ async fn list(
     // Every change has its own revision in kine, so that identifies a key even if kine renames it.
     let mut seen = HashSet::new();
     loop {
-        let (page, before) = (kine.range(request.clone()).await?, seen.len());
+        let page = kine.range(request.clone()).await?;
+        let before = seen.len();
         for pair in page.kvs {
             // Continue at the last key itself. The usual way is to append a zero byte, but kine replaces that byte for
             // some databases, and would then skip keys.

@@ -57,10 +57,8 @@ impl<'a> Import<'a> {
         options: Options<'a>,
         host: &'a dyn Host,
     ) -> Result<Import<'a>, Error> {
-        let (replaced, bump) = (
-            import::existing(engine)?.zip(options.replace),
-            options.bump_revision,
-        );
+        let replaced = import::existing(engine)?.zip(options.replace);
+        let bump = options.bump_revision;
         let (scratch, source, name) = match options.from {
             Origin::File(path) => (Scratch::copy_of(&path, host)?, None, path.display().to_string()),
             Origin::Cluster(cluster) => {
@@ -101,7 +99,9 @@ impl<'a> Import<'a> {
         engine: &mut dyn Engine,
         confirm: &dyn Fn(&Description) -> Result<(), HostError>,
     ) -> Result<(Outcome, Option<PathBuf>), Error> {
-        let (data, host, mut old_data) = (&self.data, self.host, None);
+        let data = &self.data;
+        let host = self.host;
+        let mut old_data = None;
         let check_source = || {
             self.source
                 .as_ref()

@@ -156,7 +156,8 @@ impl Replacement<'_> {
 
     /// Compares the import with `old`, the journal's data, and with what the members have reported.
     pub(crate) fn losses(&self, journal: &Description, old: Option<&Exported>) -> Result<Losses, Error> {
-        let (mut losses, data) = (Losses::default(), self.data);
+        let mut losses = Losses::default();
+        let data = self.data;
         let Some(old) = old else {
             if data.revision == data.source_revision && !self.ends_like(journal) {
                 let warning =
@@ -167,7 +168,8 @@ impl Replacement<'_> {
             return Ok(losses);
         };
         let db = old.scratch.open()?;
-        let (old_rows, rows) = (db.snapshot(), data.db.snapshot());
+        let old_rows = db.snapshot();
+        let rows = data.db.snapshot();
         let current = History::of(&old_rows).map_err(Error::data)?;
         let imported = History {
             rows: &rows,

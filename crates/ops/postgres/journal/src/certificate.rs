@@ -73,7 +73,8 @@ fn check_revocations(file: &[u8], known: &[X509Certificate<'_>]) -> Result<(), S
     let lists =
         Vec::from_iter(encoded.filter_map(|der| Some(CertificateRevocationList::from_der(der).ok()?.1)));
     // Several certificates may have an issuer's name, and we don't know which one the handshake has used.
-    let (mut due, mut rest) = (vec![&known[0]], Vec::from_iter(&known[1..]));
+    let mut due = vec![&known[0]];
+    let mut rest = Vec::from_iter(&known[1..]);
     while let Some(certificate) = due.pop() {
         let issuer = certificate.issuer();
         let own = Vec::from_iter(lists.iter().filter(|list| list.issuer() == issuer));

@@ -83,7 +83,8 @@ impl Connection {
         limit: Duration,
         work: impl AsyncFnOnce(&Session, &Settings) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (settings, is_main) = (self.settings.clone(), self.dialer.notifications.is_some());
+        let settings = self.settings.clone();
+        let is_main = self.dialer.notifications.is_some();
         let session = match self.session.take().filter(|session| !session.client.is_closed()) {
             Some(session) => session,
             None => {
@@ -100,7 +101,8 @@ impl Connection {
                 session.server.started,
             ))));
         }
-        let (began, host) = (Instant::now(), &session.host);
+        let began = Instant::now();
+        let host = &session.host;
         let result = tokio::select! {
             biased;
             result = timeout(limit, work(&session, &settings)) => result.unwrap_or_else(|_| {
@@ -168,7 +170,8 @@ impl Connection {
             .session
             .as_ref()
             .is_some_and(|session| !session.client.is_closed());
-        let (must_check, is_main) = (!(is_open && self.is_checked), self.dialer.notifications.is_some());
+        let must_check = !(is_open && self.is_checked);
+        let is_main = self.dialer.notifications.is_some();
         let work = async |session: &Session, settings: &Settings| {
             if must_check {
                 check_format(session, settings).await?;
@@ -203,7 +206,8 @@ async fn look_around(dialer: Dialer, started: SystemTime) {
 }
 
 pub(crate) async fn check_format(session: &Session, settings: &Settings) -> Result<(), Error> {
-    let (host, schema) = (&session.host, &settings.schema);
+    let host = &session.host;
+    let schema = &settings.schema;
     let query = format!("SELECT * FROM {}.journal_format()", settings.quoted_schema());
     let row = session.client.query_typed_one(&query, &[]).await;
     let row = row.map_err(|error| explain(&error, host, schema))?;
@@ -245,7 +249,8 @@ async fn run(
     if commit == Commit::Synchronous {
         check_server(session, settings)?;
     }
-    let (client, schema) = (&session.client, settings.quoted_schema());
+    let client = &session.client;
+    let schema = settings.quoted_schema();
     // The statements are unnamed, which poolers in transaction mode need. They go out in the order of their first poll.
     let rows = join_all(calls.iter().map(async |call| {
         let mut query = format!(

@@ -63,11 +63,13 @@ impl Dialer {
     /// Connects to all hosts at once, and keeps the primary with the highest timeline. A replaced primary can't confirm a
     /// round, so a wrong choice only costs time.
     pub(crate) async fn primary(self) -> Result<Session, Error> {
-        let (began, count) = (Instant::now(), self.settings.hosts.len());
+        let began = Instant::now();
+        let count = self.settings.hosts.len();
         let mut deadline = began + self.settings.connect_timeout;
         lock(&self.errors).fill(None);
         let mut attempts = FuturesUnordered::from_iter((0..count).map(|at| self.attempt(at, Duration::ZERO)));
-        let (mut primaries, mut is_silent) = (Vec::new(), vec![true; count]);
+        let mut primaries = Vec::new();
+        let mut is_silent = vec![true; count];
         while is_silent.contains(&true)
             && let Ok(Some((at, result))) = timeout_at(deadline, attempts.next()).await
         {
@@ -150,7 +152,8 @@ impl Dialer {
         if !pause.is_zero() {
             sleep(pause).await;
         }
-        let (host, limit) = (&self.settings.hosts[at], SILENT_AFTER.max(2 * self.connect_time));
+        let host = &self.settings.hosts[at];
+        let limit = SILENT_AFTER.max(2 * self.connect_time);
         let further = async {
             let mut begin = Instant::now() + limit;
             loop {
@@ -193,10 +196,8 @@ impl Dialer {
         }
         let (mut session, others) = select_ok(attempts).await?;
         session.connect_time = began.elapsed();
-        let (mut others, until) = (
-            FuturesUnordered::from_iter(others),
-            Instant::now() + self.patience_for_rivals(&session),
-        );
+        let mut others = FuturesUnordered::from_iter(others);
+        let until = Instant::now() + self.patience_for_rivals(&session);
         while let Ok(Some(other)) = timeout_at(until, others.next()).await {
             other.into_iter().for_each(|other| session.note_rival(other));
         }

@@ -140,7 +140,8 @@ mod tests {
             (PARAMETER, OTHER_BYTES_MAX / 4, true, 3),
             (b'E', OTHER_BYTES_MAX, true, 0),
         ] {
-            let (mut meter, message) = (Meter::default(), message(kind, &vec![0; bytes]));
+            let mut meter = Meter::default();
+            let message = message(kind, &vec![0; bytes]);
             let passes = (0..10).take_while(|_| {
                 if writes_between {
                     meter.handle_write();

@@ -139,7 +139,8 @@ async fn create_schema(session: &Session, settings: &Settings) -> Result<(), Err
         EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = 'journal_format') AS has_tables
         FROM (SELECT) one LEFT JOIN pg_namespace n ON nspname = $1";
     const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtext('mainstay'), hashtext($1))";
-    let (client, schema) = (&session.client, settings.quoted_schema());
+    let client = &session.client;
+    let schema = settings.quoted_schema();
     let failed = |error| explain(&error, &session.host, &settings.schema);
     let name = [(&settings.schema as _, Type::TEXT)];
     // The synchronous commit that founds the journal will cover this one.
@@ -169,7 +170,8 @@ async fn upgrade_schema(session: &Session, settings: &Settings) -> Result<(), Er
     // The new tables prove nothing, because restoring an old dump over the schema leaves them in place.
     const UPGRADED: &str = "SELECT FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
         WHERE nspname = $1 AND proname = 'trim_log' AND prosrc LIKE '%keep_fingerprints%'";
-    let (client, schema) = (&session.client, settings.quoted_schema());
+    let client = &session.client;
+    let schema = settings.quoted_schema();
     let failed = |error| explain(&error, &session.host, &settings.schema);
     let name = [(&settings.schema as _, Type::TEXT)];
     let upgraded = client.query_typed(UPGRADED, &name).await.map_err(failed)?;
@@ -235,7 +237,8 @@ impl Engine for Postgres {
     }
 
     fn rows(&mut self, position: &Position) -> Result<Option<Rows>, Error> {
-        let (row, chain) = (number(position.row), bytes(&position.chain));
+        let row = number(position.row);
+        let chain = bytes(&position.chain);
         let arguments = vec![self.needs_standby(), row, chain, number(BATCH_BYTES_MAX as u64)];
         values::rows(&self.call("read_rows", Commit::Synchronous, arguments)?, position)
     }

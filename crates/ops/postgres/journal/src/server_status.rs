@@ -38,7 +38,8 @@ pub(crate) async fn server_status(session: &Session, settings: &Settings) -> Res
          (SELECT count(*) FROM {0}.member) AS members",
         settings.quoted_schema()
     );
-    let (client, name) = (&session.client, [(&settings.schema as _, Type::TEXT)]);
+    let client = &session.client;
+    let name = [(&settings.schema as _, Type::TEXT)];
     let failed = |error| explain(&error, &session.host, &settings.schema);
     let server = client.query_typed_one(&query, &name).await.map_err(failed)?;
     let standbys = client.query_typed(STANDBYS, &[]).await.map_err(failed)?;
@@ -61,7 +62,8 @@ pub(crate) async fn server_status(session: &Session, settings: &Settings) -> Res
     let names: String = get(&server, "names")?;
     let (needed, candidates) = synchronous_standbys(&names, &standbys);
 
-    let (mut warnings, mut errors) = (Vec::new(), Vec::new());
+    let mut warnings = Vec::new();
+    let mut errors = Vec::new();
     if settings.needs_standby && is_alone {
         warnings.push(NO_STANDBY.to_owned());
     } else if !is_alone && candidates < needed {

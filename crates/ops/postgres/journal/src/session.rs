@@ -128,7 +128,8 @@ async fn log_in(
         error
     };
     let socket = Socket::open(settings, host, address, uses_tls).await?;
-    let (is_encrypted, announced_pid) = (socket.is_encrypted, socket.meter.pid.clone());
+    let is_encrypted = socket.is_encrypted;
+    let announced_pid = socket.meter.pid.clone();
     login.ssl_mode(if is_encrypted {
         SslMode::Require
     } else {
@@ -142,9 +143,11 @@ async fn log_in(
         }
         Err(error) => return Err(failed(error).into()),
     };
-    let (warning, tested) = (Arc::new(Mutex::new(None)), Arc::new(Notify::new()));
+    let warning = Arc::new(Mutex::new(None));
+    let tested = Arc::new(Notify::new());
     let test_channel = format!("mainstay_test_{:x}", RandomState::new().hash_one(()));
-    let (first_warning, channel) = (warning.clone(), settings.schema.clone());
+    let first_warning = warning.clone();
+    let channel = settings.schema.clone();
     let test = (test_channel.clone(), tested.clone());
     // As a plain future, the connection would only log notices. This task records a warning before it passes on the end
     // of the statement that has caused it.

@@ -75,7 +75,8 @@ impl Settings {
         environment: Environment<'_>,
         home: &Path,
     ) -> Result<Settings, Error> {
-        let (given, schema) = (Parameters::new(&journal.url, environment)?, &journal.schema);
+        let given = Parameters::new(&journal.url, environment)?;
+        let schema = &journal.schema;
         if schema.is_empty() || schema.len() > 63 || schema.contains('\0') || schema.starts_with('$') {
             return Err(misconfigured("--journal-schema must be a name of 1 to 63 bytes"));
         }
@@ -124,7 +125,8 @@ impl Settings {
 
     /// The login for one host. The password files are read each time, so that a new password needs no restart.
     pub(crate) fn login_for(&self, host: &Host) -> Result<tokio_postgres::Config, Error> {
-        let (mut login, path) = (self.login.clone(), &self.password_file);
+        let mut login = self.login.clone();
+        let path = &self.password_file;
         if !path.is_empty() {
             let password = std::fs::read_to_string(path).map_err(|error| {
                 misconfigured(format!("can't read --journal-password-file {path}: {error}"))
@@ -140,10 +142,8 @@ impl Settings {
             } else {
                 &host.name
             };
-            let (database, user) = (
-                login.get_dbname().unwrap_or_default(),
-                login.get_user().unwrap_or_default(),
-            );
+            let database = login.get_dbname().unwrap_or_default();
+            let user = login.get_user().unwrap_or_default();
             if let Some(password) = password_in(
                 &String::from_utf8_lossy(&text),
                 [name, &host.port.to_string(), database, user],
@@ -166,7 +166,9 @@ fn hosts(given: &Parameters) -> Result<Vec<Host>, Error> {
             .get(name)
             .map_or(Vec::new(), |text| text.split(',').collect())
     };
-    let (names, addresses, ports) = (list("host"), list("hostaddr"), list("port"));
+    let names = list("host");
+    let addresses = list("hostaddr");
+    let ports = list("port");
     let count = names.len().max(addresses.len()).max(1);
     if ![0, count].contains(&names.len()) || ![0, count].contains(&addresses.len()) {
         return Err(given.refusal("hostaddr", "must have one address for each host"));
@@ -282,7 +284,8 @@ fn password_in(text: &str, wanted: [&str; 4]) -> Option<String> {
     lines.find_map(|line| {
         let mut chars = line.chars();
         let mut field = |wanted: &str| {
-            let (is_wildcard, mut text) = (chars.as_str().starts_with("*:"), String::new());
+            let is_wildcard = chars.as_str().starts_with("*:");
+            let mut text = String::new();
             while let Some(char) = chars.next().filter(|char| *char != ':') {
                 text.push(if char == '\\' {
                     chars.next().unwrap_or(char)

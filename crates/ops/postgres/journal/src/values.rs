@@ -82,7 +82,9 @@ pub(crate) fn position(mut data: &[u8]) -> Result<Position, Error> {
 
 pub(crate) fn snapshot(mut data: &[u8]) -> Result<Snapshot, Error> {
     let mut next = || data.try_get_u64().map_err(|_| unexpected());
-    let (id, chunks, size) = (next()?, next()? as u32, next()?);
+    let id = next()?;
+    let chunks = next()? as u32;
+    let size = next()?;
     let (sha256, place) = data.split_first_chunk().ok_or_else(unexpected)?;
     Ok(Snapshot {
         id,

@@ -117,7 +117,8 @@ impl Cluster {
     /// The URL of the primary's Unix socket, which also works from another network namespace. It needs a `local` line
     /// in [`Settings::hba`].
     pub fn socket_url(&self) -> String {
-        let (sockets, port) = (self.site.dir.display(), self.port(self.primary));
+        let sockets = self.site.dir.display();
+        let port = self.port(self.primary);
         format!("postgres://mainstay@/postgres?host={sockets}&port={port}")
     }
 
@@ -240,7 +241,8 @@ impl Cluster {
 
     /// Connects a standby to the current primary, and waits until it can acknowledge commits.
     pub fn attach(&self, standby: usize) -> io::Result<()> {
-        let (sockets, port) = (self.site.dir.display(), self.port(self.primary));
+        let sockets = self.site.dir.display();
+        let port = self.port(self.primary);
         let primary = format!("host='{sockets}' port={port} user=postgres application_name=server{standby}");
         self.set(standby, "primary_conninfo", &primary)?;
         self.wait_until_streaming(standby)
@@ -258,7 +260,8 @@ impl Cluster {
     ///
     /// Returns the old primary as soon as the new one can commit. [`Cluster::rebuild`] it before the next failover.
     pub fn fail_over(&mut self, fate: OldPrimary) -> io::Result<usize> {
-        let (old, standbys) = (self.primary, self.standbys());
+        let old = self.primary;
+        let standbys = self.standbys();
         if fate == OldPrimary::Killed {
             self.kill(old)?;
         }
@@ -321,7 +324,8 @@ impl Cluster {
         let label = backup.sql("SELECT labelfile FROM pg_backup_stop(false)")?;
         self.site.write(&data.join("backup_label"), label.as_bytes())?;
         self.site.write(&data.join("standby.signal"), b"")?;
-        let (sockets, port) = (self.site.dir.display(), self.port(self.primary));
+        let sockets = self.site.dir.display();
+        let port = self.port(self.primary);
         let primary = format!(
             "primary_conninfo = 'host=''{sockets}'' port={port} user=postgres application_name=server{server}'"
         );
@@ -352,7 +356,8 @@ impl Cluster {
         self.site.hand_over(to)?;
         for entry in fs::read_dir(from)? {
             let entry = entry?;
-            let (source, target) = (entry.path(), to.join(entry.file_name()));
+            let source = entry.path();
+            let target = to.join(entry.file_name());
             let is_segment =
                 from.ends_with("pg_wal") && source.extension().is_none_or(|end| end != "history");
             let copied = if entry.file_type()?.is_dir() {

@@ -34,7 +34,8 @@ impl Session {
         let length = u32::try_from(body.len() + 4).map_err(io::Error::other)?;
         let message = [tag, &length.to_be_bytes(), body].concat();
         self.0.get_mut().write_all(&message)?;
-        let (mut rows, mut failure) = (Vec::new(), None);
+        let mut rows = Vec::new();
+        let mut failure = None;
         loop {
             match self.receive() {
                 Ok((b'D', body)) => rows.push(columns(&body).ok_or(io::ErrorKind::InvalidData)?),
@@ -66,7 +67,8 @@ impl Session {
 }
 
 fn columns(row: &[u8]) -> Option<String> {
-    let (mut rest, mut values) = (row.get(2..)?, Vec::new());
+    let mut rest = row.get(2..)?;
+    let mut values = Vec::new();
     while let Some((length, after)) = rest.split_first_chunk() {
         // NULL has the length -1.
         let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0);

@@ -224,7 +224,8 @@ impl Site {
             .owner
             .map(|(user, _)| format!(" as user {user}"))
             .unwrap_or_default();
-        let (program, dir) = (self.programs.join(program), self.dir.display());
+        let program = self.programs.join(program);
+        let dir = self.dir.display();
         io::Error::other(format!(
             "cannot run {}{user} in {dir}: {reason}",
             program.display()

@@ -125,7 +125,8 @@ impl Authors {
         if slots.len() >= PENDING_MAX {
             return;
         }
-        let (stamp, author_offset) = (proposal.stamp.unwrap_or_default(), authors.len() as u64);
+        let stamp = proposal.stamp.unwrap_or_default();
+        let author_offset = authors.len() as u64;
         let mut put = |bytes: &[u8]| {
             let len = u8::try_from(bytes.len()).unwrap_or(u8::MAX);
             authors.push(len);
@@ -172,12 +173,14 @@ impl Authors {
             std::mem::replace(pending, next)
         };
         for run in slots.chunk_by(|(one, _), (next, _)| *one + 1 == *next && next.0 % SLOTS != 0) {
-            let (number, first) = (run[0].0.0 / SLOTS, run[0].0.0 % SLOTS);
+            let number = run[0].0.0 / SLOTS;
+            let first = run[0].0.0 % SLOTS;
             let mut current = match writer.take().filter(|writer| writer.number == number) {
                 Some(current) => current,
                 None => self.begin_file(number)?,
             };
-            let (mut table, mut added) = (Vec::with_capacity(run.len() * SLOT_BYTES), Vec::new());
+            let mut table = Vec::with_capacity(run.len() * SLOT_BYTES);
+            let mut added = Vec::new();
             let mut last: (&[u8], _) = (&[], (0, 0));
             for (revision, slot) in run {
                 let author = &authors[slot.author_offset as usize..];
@@ -242,7 +245,8 @@ impl Authors {
     pub fn cut(&self, unix_ms: u64, newest: Revision) -> Option<Cut> {
         drop(self.flush(Revision::ZERO));
         // `score` counts the revisions above the cut that are later than the time, minus those that are earlier.
-        let (mut score, mut best) = (0, (0, None));
+        let mut score = 0;
+        let mut best = (0, None);
         let mut above = Some((newest + 1, Timing::Stamped));
         let mut step = |revision: Revision, slot: Option<(u64, Timing)>| {
             let is_earlier = slot.is_some_and(|(time, _)| time < unix_ms);
@@ -285,7 +289,8 @@ impl Authors {
 
     fn slot(&self, revision: Revision) -> Option<(Slot, File)> {
         drop(self.flush(Revision::ZERO));
-        let (file, mut bytes) = (File::open(self.path(revision.0 / SLOTS)).ok()?, [0; SLOT_BYTES]);
+        let file = File::open(self.path(revision.0 / SLOTS)).ok()?;
+        let mut bytes = [0; SLOT_BYTES];
         let offset = u64::try_from(revision.0 % SLOTS).ok()? * SLOT_BYTES as u64;
         file.read_exact_at(&mut bytes, offset).ok()?;
         Some((self.decode(revision, &bytes)?, file))
@@ -333,7 +338,8 @@ impl Authors {
 
     fn decode(&self, revision: Revision, bytes: &[u8; SLOT_BYTES]) -> Option<Slot> {
         let all = u128::from_le_bytes(*bytes);
-        let (content, place) = (all & ((1 << 104) - 1), (all >> 48) as u32 as usize);
+        let content = all & ((1 << 104) - 1);
+        let place = (all >> 48) as u32 as usize;
         let slot = Slot {
             unix_ms: content as u64 & ((1 << 48) - 1),
             timing: *[Timing::Stamped, Timing::Approximate, Timing::Bound].get(place >> 2 & 3)?,
@@ -400,7 +406,8 @@ mod tests {
             ("1 5 3 6", Some(2)),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            let (authors, mut newest) = (Authors::new(dir.path().to_owned(), 1), Revision(1));
+            let authors = Authors::new(dir.path().to_owned(), 1);
+            let mut newest = Revision(1);
             for word in revisions.split_whitespace() {
                 newest += 1;
                 if let Ok(unix_ms) = word.parse() {
@@ -422,7 +429,8 @@ mod tests {
     fn authors_survive_a_restart_but_not_damage_another_history_or_old_age() {
         let dir = tempfile::tempdir().unwrap();
         let open = |identity| Authors::new(dir.path().to_owned(), identity);
-        let (authors, revisions) = (open(1), [SLOTS - 2, SLOTS - 1, SLOTS, SLOTS + 1].map(Revision));
+        let authors = open(1);
+        let revisions = [SLOTS - 2, SLOTS - 1, SLOTS, SLOTS + 1].map(Revision);
         for (revision, user) in revisions.into_iter().zip(["alice", "bob", "bob", ""]) {
             authors.add(revision, &stamped(7, user), || unreachable!());
         }

@@ -88,7 +88,8 @@ pub fn difference(old: Option<&Value>, new: &Value) -> Vec<String> {
         let texts = text.lines().chain(text.is_empty().then_some(""));
         lines.extend(texts.map(|line| format!("{sign} {}", console_values::shorten(line, LINE_CHARS_MAX))));
     };
-    let (old_text, new_text) = (old.map(Value::text), new.text());
+    let old_text = old.map(Value::text);
+    let new_text = new.text();
     match (old, old_text.as_deref()) {
         (Some(old), Some(old_text)) if !old_text.is_empty() && !new_text.is_empty() => {
             let difference = console_values::compare(old, new);

@@ -334,10 +334,8 @@ pub(crate) fn call(out: &mut Vec<u8>, times: &mut Times, call: &Call<'_>, now: u
 fn subject(line: &mut Line<'_>, method: Method, request: &[u8]) {
     let find = |message, wanted| fields(message).filter(|(field, ..)| *field == wanted).last();
     let bytes = |message, field| find(message, field).map_or(&[][..], |(.., bytes)| bytes);
-    let (text, number) = (
-        |field| bytes(request, field),
-        |field| find(request, field).map_or(0, |it| it.1),
-    );
+    let text = |field| bytes(request, field);
+    let number = |field| find(request, field).map_or(0, |it| it.1);
     let choice =
         |names: [&'static str; 3], at: u64| names.get(at as usize).map_or(&[][..], |name| name.as_bytes());
     match method {

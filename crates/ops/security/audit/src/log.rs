@@ -142,7 +142,8 @@ impl Log {
 
     /// Records an entry. Call this for every entry, in order.
     pub fn change(&self, change: &Change<'_>, proposal: &Proposal<'_>) {
-        let (index, state) = (change.index(), &mut *lock(&self.state));
+        let index = change.index();
+        let state = &mut *lock(&self.state);
         if index <= state.seen {
             // We can't have seen an entry that is newer than this process, so somebody has put another log in place.
             if proposal
@@ -194,7 +195,8 @@ impl Log {
         if !is_refusal && self.ignores(call.user.as_bytes()) {
             return;
         }
-        let (now, state) = ((self.clock)(), &mut *lock(&self.state));
+        let now = (self.clock)();
+        let state = &mut *lock(&self.state);
         if state.bytes == 0 {
             self.changed[0].notify_one();
         }
@@ -283,7 +285,9 @@ impl Log {
     }
 
     fn write(&self, mut output: Output, position: (&Path, u64), report: &dyn Fn(Result<(), &io::Error>)) {
-        let (mut chunks, mut is_failing, mut reported_at) = (VecDeque::new(), false, 0);
+        let mut chunks = VecDeque::new();
+        let mut is_failing = false;
+        let mut reported_at = 0;
         loop {
             let idle =
                 self.changed[0].wait_while(lock(&self.state), |state| !state.has_work() && !state.is_closed);
@@ -301,12 +305,15 @@ impl Log {
                 reported_at = now;
             }
             chunks.extend(state.chunks.drain(..));
-            let (index, is_closed, has_moved) = (state.queued, state.is_closed, state.queued != state.synced);
+            let index = state.queued;
+            let is_closed = state.is_closed;
+            let has_moved = state.queued != state.synced;
             state.is_urgent = false;
             state.writing_since = Some(std::time::Instant::now());
             drop(state);
 
-            let (began, mut written) = (std::time::Instant::now(), 0);
+            let began = std::time::Instant::now();
+            let mut written = 0;
             let mut write = || {
                 if output.follow_name()? == Followed::Deleted {
                     let mut gap = Vec::new();
@@ -367,7 +374,8 @@ impl State {
     /// Adds a line for the entries that we have missed, once there is plenty of room again.
     fn report_losses(&mut self, clock: fn() -> u64) {
         if self.queued < self.seen && self.bytes < QUEUE_BYTES_MAX / 2 {
-            let (first, last) = (self.queued.0 + 1, self.seen.0);
+            let first = self.queued.0 + 1;
+            let last = self.seen.0;
             self.push(|out, times| {
                 let mut line = Line::begin(out, times, clock(), "Gap");
                 line.number("first_index", first).number("last_index", last).end();

@@ -430,7 +430,8 @@ fn check_same(request: &Request, cert: &Certificate) -> Result<(), Error> {
     }
     if cert.hosts.len() != request.hosts.len() || !request.hosts.iter().all(|host| cert.hosts.contains(host))
     {
-        let (old, new) = (cert.hosts.join(","), request.hosts.join(","));
+        let old = cert.hosts.join(",");
+        let new = request.hosts.join(",");
         return Err(Error::OtherHosts { name, old, new });
     }
     Ok(())

@@ -41,10 +41,8 @@ impl Pair {
     /// If the CA can't be read, or a host isn't ASCII.
     pub fn issue(&self, common_name: &str, hosts: &[String], now: i64) -> Result<Pair, Error> {
         let issuer = Issuer::from_ca_cert_pem(&self.certificate, KeyPair::from_pem(&self.key)?)?;
-        let (key, mut params) = (
-            x509::generate_key()?,
-            x509::leaf_params(hosts, Kind::Member, now, DAYS)?,
-        );
+        let key = x509::generate_key()?;
+        let mut params = x509::leaf_params(hosts, Kind::Member, now, DAYS)?;
         params.distinguished_name.push(DnType::CommonName, common_name);
         Ok(Pair {
             certificate: params.signed_by(&key, &issuer)?.pem(),
@@ -73,7 +71,8 @@ mod tests {
 
     #[test]
     fn a_certificate_is_due_after_a_year_or_when_its_names_change() {
-        let (now, hosts) = (1_800_000_000, ["*.Shop.svc", "0::1"].map(String::from));
+        let now = 1_800_000_000;
+        let hosts = ["*.Shop.svc", "0::1"].map(String::from);
         let issued = Pair::authority("ca", now)
             .unwrap()
             .issue("shop", &hosts, now)

@@ -44,7 +44,8 @@ impl Certificate {
     pub(crate) fn parse(pem: &str) -> Option<Certificate> {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let (_, cert) = X509Certificate::from_der(&der).ok()?;
-        let (common_name, names) = (tls::common_name(&der), tls::Names::of(&der));
+        let common_name = tls::common_name(&der);
+        let names = tls::Names::of(&der);
         let issuer = cert
             .issuer()
             .iter_common_name()

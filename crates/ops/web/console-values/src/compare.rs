@@ -126,7 +126,8 @@ fn outline(old: &Value, new: &Value) -> Difference {
             (path, more) => format!("{path}: {change}, and {more} more"),
         }
     } else {
-        let (a, b) = (old.text(), new.text());
+        let a = old.text();
+        let b = new.text();
         let same = a.lines().zip(b.lines()).take_while(|(a, b)| a == b).count();
         match (a.lines().nth(same), b.lines().nth(same)) {
             (None, None) if old.tree != new.tree && old.masked_count() > 0 => {

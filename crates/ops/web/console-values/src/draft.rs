@@ -59,7 +59,9 @@ impl Draft {
                 find_in_yaml(source, &mut events, tree, &mut found).map(|()| "")
             }
         }?;
-        let (mut text, mut secrets, mut end) = (String::new(), Vec::new(), 0);
+        let mut text = String::new();
+        let mut secrets = Vec::new();
+        let mut end = 0;
         for (number, (range, shown)) in (1..).zip(found) {
             let placeholder = format!("{quote}{MARK} {number}›{quote}");
             text += source.get(end..range.start)?;

@@ -32,7 +32,9 @@ pub fn complete_edit(mask: &Mask, key: &[u8], stored: &[u8], text: &str) -> Resu
              each placeholder as it is, or replace it with a new value.",
         );
     }
-    let (mut result, mut restored, mut end) = (String::new(), Vec::new(), 0);
+    let mut result = String::new();
+    let mut restored = Vec::new();
+    let mut end = 0;
     for (at, secret) in kept {
         // Two placeholders overlap if they share a quote.
         result += text.get(end..at).ok_or(EXPOSED)?;

@@ -265,7 +265,8 @@ impl Rules<'_> {
         let mut last = "";
         words(text).find_map(|(word, end)| {
             let previous = std::mem::replace(&mut last, word);
-            let (before, after) = (&text[..end - word.len()], &text[end..]);
+            let before = &text[..end - word.len()];
+            let after = &text[end..];
             let is_name = self.is_secret_name(word)
                 || word.eq_ignore_ascii_case("key")
                     && before
@@ -292,7 +293,9 @@ impl Rules<'_> {
     /// The offset of the first `value` field whose sibling `name` or `key` field holds a secret name. The two fields
     /// may come in either order.
     fn pair(self, text: &str) -> Option<usize> {
-        let (mut value, mut expects_name, mut is_secret) = (None, false, false);
+        let mut value = None;
+        let mut expects_name = false;
+        let mut is_secret = false;
         words(text).find_map(|(word, end)| {
             is_secret |= std::mem::take(&mut expects_name) && self.is_secret_name(word);
             if let Some(rest) = assigned(&text[end..]) {

@@ -22,7 +22,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<(Node, bool)> {
     };
     let envelope = decoder.split(bytes.strip_prefix(MAGIC)?)?;
     let names = decoder.split(single(&envelope, 1)?.bytes()?)?;
-    let (api_version, kind) = (single(&names, 1)?.text()?, single(&names, 2)?.text()?);
+    let api_version = single(&names, 1)?.text()?;
+    let kind = single(&names, 2)?.text()?;
     let message = schema::message_of(&api_version, &kind);
     let mut fields = decoder.message(message.unwrap_or(""), single(&envelope, 2)?.bytes()?, 0)?;
     fields.insert(0, ("kind".to_string(), Node::Text(kind)));
@@ -98,7 +99,8 @@ impl Decoder {
         if depth > DEPTH_MAX {
             return None;
         }
-        let (known, stored) = (schema::fields_of(name), self.split(bytes)?);
+        let known = schema::fields_of(name);
+        let stored = self.split(bytes)?;
         let mut fields = Vec::new();
         for group in stored.chunk_by(|a, b| a.0 == b.0) {
             let (number, first) = group[0];

@@ -37,7 +37,8 @@ impl Cache {
             return response.clone();
         }
         drop(responses);
-        let (at, response) = (Instant::now(), Cached(Arc::new(make())));
+        let at = Instant::now();
+        let response = Cached(Arc::new(make()));
         let mut responses = lock(&self.0);
         responses.truncate(RESPONSES_MAX - 1);
         responses.push_front((name, at, response.clone()));

@@ -18,7 +18,8 @@ pub(crate) struct Ctl {
 
 impl Ctl {
     pub fn new(context: &Context<'_>, session: Option<&Grant>) -> Ctl {
-        let (config, user) = (context.member.config(), context.user_of(session));
+        let config = context.member.config();
+        let user = context.user_of(session);
         let is_root = context
             .auth
             .check_root(&context.caller_of(user.as_deref()))

@@ -372,7 +372,8 @@ impl<'a> Context<'a> {
     /// Records a user's action, such as "saved", in the server log and the event timeline. `subject` must never contain
     /// a stored value.
     pub fn record(&self, action: &str, subject: &str, revision: Revision) {
-        let (user, address) = (escape(&self.caller.user), self.address());
+        let user = escape(&self.caller.user);
+        let address = self.address();
         let line = LogLine::info("console action")
             .with("action", action)
             .with("subject", subject);

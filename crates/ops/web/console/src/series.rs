@@ -130,7 +130,8 @@ impl Series {
     }
 
     fn push(&mut self, period: Period, at_ms: u64, values: Values) {
-        let (points, at_ms) = (&mut self.points[period as usize], period.round_down(at_ms));
+        let points = &mut self.points[period as usize];
+        let at_ms = period.round_down(at_ms);
         // A chart needs ascending times, and the clock may have been set back.
         points.truncate(points.partition_point(|(at, _)| *at < at_ms));
         if points.len() == period.points_max() {
@@ -214,7 +215,8 @@ pub(crate) struct Axis {
 impl Axis {
     /// An axis that ends at `end_ms`. It covers the whole period, unless none of `all` has points that old.
     pub fn new<'a>(period: Period, end_ms: u64, all: impl Iterator<Item = &'a Series>) -> Axis {
-        let (step_ms, end_ms) = (period.step_ms(), period.round_down(end_ms));
+        let step_ms = period.step_ms();
+        let end_ms = period.round_down(end_ms);
         let oldest = all.filter_map(|series| Some(series.points[period as usize].front()?.0));
         let limit = end_ms.saturating_sub(step_ms * (period.points_max() as u64 - 1));
         let start_ms = oldest.min().unwrap_or(u64::MAX).max(limit);
@@ -323,7 +325,8 @@ mod tests {
     fn the_longer_periods_of_a_copy_follow_its_last_hour() {
         let mut copy = Series::default();
         for steps in [3, 100, 400, 700] {
-            let (sender, now_ms) = (series(0..steps, |step| step), steps * STEP_MS);
+            let sender = series(0..steps, |step| step);
+            let now_ms = steps * STEP_MS;
             copy.merge(Period::Hour, &sender.report(Period::Hour, now_ms), now_ms);
             for period in Period::ALL {
                 assert_eq!(

@@ -111,7 +111,8 @@ mod tests {
             (SESSION_MAX, true, 480),
             (EDITING_MAX, true, 15),
         ] {
-            let (mut tokens, start) = (Tokens::default(), Instant::now());
+            let mut tokens = Tokens::default();
+            let start = Instant::now();
             let token = tokens.grant(None, Bytes::new(), lifetime, start);
             let at = |minute: u64| start + Duration::from_secs(60 * minute);
             assert_eq!(
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn a_user_displaces_only_its_own_tokens() {
-        let (mut tokens, start) = (Tokens::default(), Instant::now());
+        let mut tokens = Tokens::default();
+        let start = Instant::now();
         let token = tokens.grant(Some("root".into()), Bytes::new(), SESSION_MAX, start);
         for _ in 0..=TOKENS_MAX {
             tokens.grant(

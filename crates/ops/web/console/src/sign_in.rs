@@ -53,7 +53,8 @@ pub(crate) fn sign_in(context: &Context<'_>, _: SignIn) -> Result<Value, Error> 
         ));
     }
     let (user, hash) = accept_password(context)?;
-    let (mut sessions, now) = (lock(&context.state.sessions), Instant::now());
+    let mut sessions = lock(&context.state.sessions);
+    let now = Instant::now();
     sessions.signed_in.revoke(context.session_token);
     let token = sessions.signed_in.grant(Some(user), hash, SESSION_MAX, now);
     set_cookie(context, &token);
@@ -193,7 +194,8 @@ fn after(context: &Context<'_>, span: Duration) -> u64 {
 }
 
 fn describe(context: &Context<'_>, session: Option<&Grant>, editing: Option<&Grant>) -> Value {
-    let (settings, shared) = (context.settings, context.member.shared());
+    let settings = context.settings;
+    let shared = context.member.shared();
     let user = context.user_of(session);
     let caller = context.caller_of(user.as_deref());
     let end_ms = |grant: &Grant| after(context, grant.remaining(Instant::now()));

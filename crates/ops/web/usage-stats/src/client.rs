@@ -83,7 +83,8 @@ impl Connection {
         if user.is_empty() {
             return self.anonymous.clone();
         }
-        let (user, mut last) = (cut(user, NAME_BYTES_MAX), self.last.borrow_mut());
+        let user = cut(user, NAME_BYTES_MAX);
+        let mut last = self.last.borrow_mut();
         if *last.user != *user {
             let mut client = Client::clone(&last.client);
             client.user = name(user);

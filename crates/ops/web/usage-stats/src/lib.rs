@@ -153,7 +153,8 @@ impl Usage {
     /// Locks the tables, after merging in the latest reports from the front threads.
     fn collected(&self) -> MutexGuard<'_, Tables> {
         let mut tables = lock(&self.tables);
-        let (before, now) = (tables.collected_at, self.host.now());
+        let before = tables.collected_at;
+        let now = self.host.now();
         if now < before + COLLECT_PAUSE {
             return tables;
         }

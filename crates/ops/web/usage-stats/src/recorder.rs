@@ -193,14 +193,16 @@ impl Recorder {
     }
 
     fn row(&mut self, client: usize, prefix: &[u8]) -> Option<usize> {
-        let (known, rows) = (&mut self.batch.clients[client], &mut self.batch.rows);
+        let known = &mut self.batch.clients[client];
+        let rows = &mut self.batch.rows;
         if known.last_row.is_some_and(|row| *rows[row].prefix == *prefix) {
             return known.last_row;
         }
         known.last_row = known.rows.get(prefix).copied();
         // Limit each client to half of the rows, so that one with very many prefixes can't crowd out the others.
         if known.last_row.is_none() && rows.len().max(2 * known.rows.len()) * self.fronts < ROWS_MAX {
-            let (prefix, counts) = (Arc::<[u8]>::from(prefix), Counts::default());
+            let prefix = Arc::<[u8]>::from(prefix);
+            let counts = Counts::default();
             known.last_row = Some(rows.len());
             known.rows.insert(prefix.clone(), rows.len());
             rows.push(Row {

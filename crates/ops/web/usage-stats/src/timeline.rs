@@ -69,7 +69,8 @@ impl Timeline {
 
     /// Records that a batch of entries was applied.
     pub fn applied(&self, batch: &AppliedBatch, at: Instant) {
-        let (index, revision) = (batch.index, batch.revision);
+        let index = batch.index;
+        let revision = batch.revision;
         push(&mut lock(&self.0).applied, Applied { index, revision, at });
     }
 

@@ -150,7 +150,8 @@ impl Windows {
     /// Sums up a window. `end` is when the latest batches were collected.
     pub(crate) fn traffic(&self, window: Window, end: Instant) -> Traffic {
         let intervals = &self.0[window as usize];
-        let (mut total, mut latency) = (Counts::default(), <[Latency; 2]>::default());
+        let mut total = Counts::default();
+        let mut latency = <[Latency; 2]>::default();
         for interval in intervals {
             total.add(interval.total);
             add_latencies(&mut latency, &interval.latency);

@@ -349,7 +349,8 @@ impl Context {
     }
 
     pub(crate) async fn connect_to(&self, endpoints: Vec<String>) -> Result<Client, Failure> {
-        let (config, span) = (self.config(endpoints), self.timeout());
+        let config = self.config(endpoints);
+        let span = self.timeout();
         let deadline = Instant::now() + span;
         let connected = within(span, async {
             match Client::connect(&config, None).await {
@@ -448,7 +449,8 @@ impl Context {
         method: &str,
         message: &impl prost::Message,
     ) -> Result<bytes::Bytes, Failure> {
-        let (method, span) = (format!("/etcdserverpb.{method}"), self.timeout());
+        let method = format!("/etcdserverpb.{method}");
+        let span = self.timeout();
         match tokio::time::timeout(span, client.unary(&method, message)).await {
             Ok(answer) => Ok(answer?),
             Err(_) => Err(no_response(client.authority(), span)),

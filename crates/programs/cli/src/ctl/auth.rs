@@ -261,7 +261,8 @@ async fn user_role(context: &Context, what: &str) -> Result<(), Failure> {
             _ => "user revoke-role requires user name and role name as its argument",
         }));
     };
-    let (name, role) = (user.clone(), role.clone());
+    let name = user.clone();
+    let role = role.clone();
     if is_grant {
         let line = format!("Role {role} is granted to user {user}");
         let request = pb::AuthUserGrantRoleRequest { user: name, role };
@@ -431,7 +432,8 @@ fn range_text(perm: &Permission) -> String {
 /// The key and the range end that `--prefix`, `--from-key` and a second argument select (etcd: role_command.go
 /// permRange).
 fn perm_range(context: &Context, args: &[String]) -> Result<(Bytes, Bytes), Failure> {
-    let (prefix, from_key) = (context.parsed.is("prefix"), context.parsed.is("from-key"));
+    let prefix = context.parsed.is("prefix");
+    let from_key = context.parsed.is("from-key");
     let both = || Failure::bad_args("--from-key and --prefix flags are mutually exclusive");
     let key = args.first().map(String::as_bytes).unwrap_or_default();
     let end = match args.get(1) {

@@ -201,12 +201,15 @@ impl Run {
         requests: mpsc::Receiver<pb::PutRequest>,
         step: impl Fn() + 'static,
     ) -> Outcome {
-        let (requests, step) = (Rc::new(Mutex::new(requests)), Rc::new(step));
+        let requests = Rc::new(Mutex::new(requests));
+        let step = Rc::new(step);
         let outcome = Rc::new(RefCell::new(Outcome::default()));
         let workers = LocalSet::new();
         for client in &self.clients {
-            let (client, requests) = (client.clone(), requests.clone());
-            let (outcome, step) = (outcome.clone(), step.clone());
+            let client = client.clone();
+            let requests = requests.clone();
+            let outcome = outcome.clone();
+            let step = step.clone();
             workers.spawn_local(async move {
                 loop {
                     let next = requests.lock().await.recv().await;
@@ -460,7 +463,8 @@ mod tests {
 
     #[test]
     fn keys_have_the_given_length_and_differ() {
-        let (one, other) = (random_key("p/", 256), random_key("p/", 256));
+        let one = random_key("p/", 256);
+        let other = random_key("p/", 256);
         assert_eq!((one.len(), &one[..2]), (258, &b"p/"[..]));
         assert_ne!(one, other);
     }

@@ -204,7 +204,8 @@ pub(super) fn get_request(parsed: &Parsed) -> Result<pb::RangeRequest, Failure> 
         ),
         ("min-mod-rev", "max-mod-rev", ("getMinModRev", "getMaxModRev")),
     ] {
-        let (low, high) = (parsed.int(low), parsed.int(high));
+        let low = parsed.int(low);
+        let high = parsed.int(high);
         if high > 0 && low > high {
             return Err(bad(format!("{}(={low}) > {}(={high})", names.0, names.1)));
         }
@@ -280,7 +281,8 @@ pub(super) fn put_request(parsed: &Parsed) -> Result<pb::PutRequest, Failure> {
         _ if ignore_value => Vec::new(),
         Some(value) => value.as_bytes().to_vec(),
         None => {
-            let (mut value, mut stdin) = (Vec::new(), std::io::stdin());
+            let mut value = Vec::new();
+            let mut stdin = std::io::stdin();
             if stdin.is_terminal() {
                 note!("Type the value of {key}. Ctrl-D ends it: once after a line break, otherwise twice.");
             }

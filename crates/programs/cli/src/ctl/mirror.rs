@@ -100,14 +100,16 @@ pub(crate) async fn make_mirror(context: &Context) -> Result<(), Failure> {
         .ok()
         .filter(|max| *max > 0)
         .ok_or_else(|| Failure::bad_args("--max-txn-ops must be at least 1"))?;
-    let (user, password) = (parsed.text("dest-user"), parsed.text("dest-password"));
+    let user = parsed.text("dest-user");
+    let password = parsed.text("dest-password");
     let identity = password::identity(user, password, "Destination Password: ")?;
     let config = Config {
         security: of_destination(parsed),
         identity,
         ..context.config(vec![destination.clone()])
     };
-    let (remove, given) = (parsed.is("no-dest-prefix"), parsed.text("dest-prefix"));
+    let remove = parsed.is("no-dest-prefix");
+    let given = parsed.text("dest-prefix");
     if remove && !given.is_empty() {
         return Err(Failure::bad_args(
             "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one",

@@ -33,7 +33,8 @@ pub(crate) async fn put_with_ttl(context: &Context) -> Result<(), Failure> {
             Failure::bad_args("--ttl must be at least one second").with_tip("for example, write --ttl=30s")
         );
     }
-    let (mut request, client) = (kv::put_request(parsed)?, context.connect().await?);
+    let mut request = kv::put_request(parsed)?;
+    let client = context.connect().await?;
     let grant = pb::LeaseGrantRequest { ttl, id: 0 };
     let lease: pb::LeaseGrantResponse = decode(&context.call(&client, "Lease/LeaseGrant", &grant).await?)?;
     request.lease = lease.id;

@@ -82,7 +82,8 @@ fn signal_all(tree: &mut HashSet<Pid>, spared: &Spared, signal: Signal) {
 /// Returns whether any children were added.
 fn refresh(tree: &mut HashSet<Pid>, spared: &Spared) -> bool {
     tree.retain(|pid| is_running(*pid));
-    let (known, own) = (tree.len(), getpid());
+    let known = tree.len();
+    let own = getpid();
     // Once the watchdog has exited, its ID may pass to a stranger.
     let watchdog = spared.watchdog.filter(|pid| has_child(WaitId::Pid(*pid)));
     let children = children_of(&tree.iter().copied().chain([own]).chain(watchdog).collect());
@@ -154,7 +155,9 @@ impl Stat {
         // The line has the form `ID (NAME) STATE PARENT ...`. The name can contain anything, even parentheses, so we
         // split at the last `) `.
         let mut fields = line.rsplit_once(") ")?.1.split(' ');
-        let (state, parent, threads) = (fields.next()?, fields.next()?, fields.nth(15)?);
+        let state = fields.next()?;
+        let parent = fields.next()?;
+        let threads = fields.nth(15)?;
         Some(Stat {
             parent: parse_pid(parent),
             // The state is that of the main thread, which the others can outlive.

@@ -184,7 +184,8 @@ pub(super) async fn observe(
         let mut found = range(connection, &first(&prefix, SortOrder::Ascend)).await?;
         if found.kvs.is_empty() {
             let seen = Revision(found.header.unwrap_or_default().revision);
-            let (key, end) = (prefix.clone().into(), prefix_end(&prefix).into());
+            let key = prefix.clone().into();
+            let end = prefix_end(&prefix).into();
             let mut watch = Watch::new(connection, key, end, seen).await;
             while found.kvs.is_empty() {
                 let (_, events) = watch.next().await?;
@@ -295,7 +296,8 @@ impl<'a> Watch<'a> {
 
     async fn next(&mut self) -> Result<Seen, Failure> {
         loop {
-            let (connection, client) = (self.connection, self.client.clone());
+            let connection = self.connection;
+            let client = self.client.clone();
             let received = tokio::select! {
                 received = self.receive() => received,
                 () = connection.until_replaced(&client) => Err(CallError::Connection(api::error::TIMEOUT)),

@@ -160,7 +160,8 @@ async fn hold(
 
 /// Says whom we are waiting for if that takes a while, and returns the same once `--wait-timeout` has passed.
 async fn outwait(context: &Context, connection: &Connection<'_>, entry: &QueueEntry) -> String {
-    let (began, limit) = (Instant::now(), context.parsed.duration(WAIT_TIMEOUT.name));
+    let began = Instant::now();
+    let limit = context.parsed.duration(WAIT_TIMEOUT.name);
     let holder = async || match timeout(context.timeout(), entry.holder(connection)).await {
         Ok(Some(kv)) if kv.lease == 0 => format!(
             "the key {}, which has no lease and so will never go away. Choose a name that no other keys begin with",
@@ -207,7 +208,8 @@ async fn run(
     signal: &mut oneshot::Receiver<()>,
     loss: impl Future<Output = (&'static str, Duration)>,
 ) -> Result<Result<ExitStatus, &'static str>, Failure> {
-    let (mut loss, mut spared) = (pin!(loss), process_tree::children());
+    let mut loss = pin!(loss);
+    let mut spared = process_tree::children();
     let last_signal = Arc::<AtomicUsize>::default();
     for signal in stop_signals() {
         signal_hook::flag::register_usize(signal, last_signal.clone(), signal as usize)?;
@@ -259,7 +261,8 @@ async fn run(
 
 /// Stops all of the command's processes, and waits for those that we can't stop, however long they take.
 async fn shut_down(watchdog: &Watchdog, spared: &Spared) {
-    let (mut grace, mut warn_at) = (SHUTDOWN_MAX, Some(Instant::now() + SHUTDOWN_MAX));
+    let mut grace = SHUTDOWN_MAX;
+    let mut warn_at = Some(Instant::now() + SHUTDOWN_MAX);
     // Neither sign is enough by itself: a search can miss a process, and the watchdog may have been killed.
     while !(process_tree::stop(None, spared, std::mem::take(&mut grace)).await
         && watchdog.exits_within(POLL_EVERY).await)

@@ -51,7 +51,8 @@ const PATH: &str = "/etcdserverpb.Watch/Watch";
 
 pub(crate) async fn watch(context: &Context) -> Result<(), Failure> {
     let env = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let (key, range_end) = (env("ETCDCTL_WATCH_KEY"), env("ETCDCTL_WATCH_RANGE_END"));
+    let key = env("ETCDCTL_WATCH_KEY");
+    let range_end = env("ETCDCTL_WATCH_RANGE_END");
     if let (None, Some(range_end)) = (&key, &range_end) {
         return Err(Failure::bad_args(format!(
             "ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={range_end:?}"
@@ -270,7 +271,8 @@ async fn interactive(context: &Context, mut stream: Stream, from_env: &[String])
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     // Each watch can have a command to run for its events. The commands wait in `unconfirmed`, in request order, until
     // the server confirms the watch and assigns its ID. They then move to `commands`, keyed by that ID.
-    let (mut unconfirmed, mut commands) = (VecDeque::new(), BTreeMap::<i64, Vec<String>>::new());
+    let mut unconfirmed = VecDeque::new();
+    let mut commands = BTreeMap::<i64, Vec<String>>::new();
     loop {
         tokio::select! {
             answer = stream.next() => match answer? {

@@ -114,7 +114,8 @@ pub(crate) async fn console(context: &Context) -> Result<(), Failure> {
     });
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let (permit, proxy) = (permits.clone().acquire_owned().await, proxy.clone());
+        let permit = permits.clone().acquire_owned().await;
+        let proxy = proxy.clone();
         let (socket, _) = listener.accept().await?;
         tokio::spawn(async move {
             let service = service_fn(|request| async {

@@ -256,7 +256,8 @@ fn add_older(found: &mut Found, backups: &Backups<'_>, query: &Query) -> Result<
 }
 
 fn from_member(context: &Context, runtime: &Runtime, mut query: Query) -> Result<Found, Failure> {
-    let (member, mut found) = (super::plan::connect(context, runtime)?, Found::default());
+    let member = super::plan::connect(context, runtime)?;
+    let mut found = Found::default();
     // A linearizable read makes the member catch up, and fails with etcd's usual error if we lack a permission.
     let mut probe = pb::RangeRequest {
         key: query.key.clone().into(),
@@ -309,12 +310,11 @@ pub(super) fn last_changes<'a>(
     keys: impl Iterator<Item = &'a Bytes>,
 ) -> (BTreeMap<Vec<u8>, Row>, Mask) {
     let mut mask = Mask::default();
-    let (mut keys, mut found) = (
-        keys.filter(|key| key.len() < QUERY_BYTES_MAX).peekable(),
-        BTreeMap::new(),
-    );
+    let mut keys = keys.filter(|key| key.len() < QUERY_BYTES_MAX).peekable();
+    let mut found = BTreeMap::new();
     while keys.peek().is_some() {
-        let (mut query, mut bytes) = (Query::default(), 0);
+        let mut query = Query::default();
+        let mut bytes = 0;
         while let Some(key) = keys.next_if(|key| bytes + key.len() < QUERY_BYTES_MAX) {
             bytes += key.len() + 3;
             query.last_of.push(key.to_vec());
@@ -335,7 +335,8 @@ fn from_backups(
     since: i64,
     found: &Found,
 ) -> Result<(Vec<Row>, Vec<String>), Failure> {
-    let (compacted, mask) = (found.compacted, &found.mask);
+    let compacted = found.compacted;
+    let mask = &found.mask;
     let mut last = VecDeque::new();
     let mut notes = backups.with_restorer(|restorer| {
         restorer.find_with_values((&query.key, &query.range_end), since, &mut |time, mut change| {
@@ -410,15 +411,14 @@ fn verb(row: &Row) -> &'static str {
 }
 
 fn print_revision(rows: &[Row]) {
-    let (first, origin) = (&rows[0], &rows[0].origin);
+    let first = &rows[0];
+    let origin = &rows[0].origin;
     let revision = first
         .revision
         .map_or("unknown".to_owned(), |revision| revision.to_string());
     let time = origin.unix_ms.map_or("at an unknown time".to_owned(), |ms| {
-        let (second, about) = (
-            (ms / 1000) as i64,
-            if origin.is_approximate { "about " } else { "" },
-        );
+        let second = (ms / 1000) as i64;
+        let about = if origin.is_approximate { "about " } else { "" };
         format!("{about}{} ({})", format_time(second), ago(second))
     });
     let author = by(origin).unwrap_or("no known author".to_owned());

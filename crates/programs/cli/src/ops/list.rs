@@ -129,7 +129,8 @@ async fn list(context: &Context, client: &Client, prefix: Bytes, depth: usize) -
     let range = async |request: &pb::RangeRequest| {
         decode::<pb::RangeResponse>(&context.call(client, "KV/Range", request).await?)
     };
-    let (mut entries, mut total) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut total = 0;
     loop {
         let page = range(&request).await?;
         if request.revision == 0 {
@@ -171,7 +172,8 @@ async fn list(context: &Context, client: &Client, prefix: Bytes, depth: usize) -
 }
 
 pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
-    let (parsed, format) = (&context.parsed, context.printer.format);
+    let parsed = &context.parsed;
+    let format = context.printer.format;
     let prefix = match context.args() {
         [] => Bytes::new(),
         [prefix] => prefix.clone().into(),
@@ -207,7 +209,8 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
     let left = (listing.total).saturating_sub(listing.entries.iter().map(Entry::keys).sum());
     if format == Format::Json {
         let entries: Vec<_> = listing.entries.iter().map(Entry::json).collect();
-        let (revision, total) = (listing.revision, listing.total);
+        let revision = listing.revision;
+        let total = listing.total;
         say!(
             "{}",
             json!({"revision": revision, "count": total, "more": left > 0, "entries": entries})
@@ -266,7 +269,8 @@ fn print_table(entries: &[Entry], format: Format) {
 }
 
 fn tree(listing: &Listing) -> Vec<String> {
-    let (entries, mut from) = (&listing.entries, listing.prefix.len());
+    let entries = &listing.entries;
+    let mut from = listing.prefix.len();
     // `tree app` also means the folder app/. Otherwise, names begin after the last slash of the prefix.
     if entries.iter().all(|entry| entry.name().get(from) == Some(&b'/')) {
         from += 1;
@@ -284,7 +288,8 @@ fn tree(listing: &Listing) -> Vec<String> {
     let mut lines = vec![folder_line(&root, listing.total)];
     // The folders that are being drawn, each with its remaining entries. Recursion could overflow the stack, since a
     // key may consist of a million slashes.
-    let (mut open, mut indent) = (vec![(from, entries.as_slice())], Vec::new());
+    let mut open = vec![(from, entries.as_slice())];
+    let mut indent = Vec::new();
     while let Some((from, entries)) = open.pop() {
         indent.truncate(open.len());
         let Some(first) = entries.first() else { continue };

@@ -109,7 +109,8 @@ pub(super) fn write(plan: &mut Plan, member: &Connection<'_>) -> Result<(), Fail
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        let (text, tip) = (error.to_string(), error.tip());
+        let text = error.to_string();
+        let tip = error.tip();
         let cause = match error {
             Error::Status(status) => return status.into(),
             Error::TimedOut { authority, timeout } => return no_response(&authority, timeout),
@@ -142,10 +143,8 @@ impl Proposal {
 
     /// Shows the plan, asks, makes the changes, and reports on them.
     pub(super) fn run(mut self, context: &Context, runtime: &Runtime) -> Result<(), Failure> {
-        let (is_json, is_dry) = (
-            context.printer.format == Format::Json,
-            context.parsed.is(DRY_RUN.name),
-        );
+        let is_json = context.printer.format == Format::Json;
+        let is_dry = context.parsed.is(DRY_RUN.name);
         let asks = !self.plan.steps.is_empty() && !is_dry && !context.parsed.is(YES.name);
         if !is_json {
             say!("{}", self.preview(is_dry));

@@ -144,7 +144,8 @@ async fn show(session: &mut Session<'_>, view: &str, columns: &[Column]) -> Resu
             json!({"view": view, "window": parsed.text("window"), "sort": sort}),
         ),
     };
-    let (interval, mut has_waited) = (parsed.duration("interval"), false);
+    let interval = parsed.duration("interval");
+    let mut has_waited = false;
     // Accept a key count that the member started after our first request, even if it is marked as outdated. While the
     // store keeps growing, every count is marked as outdated, so we would otherwise wait forever.
     let mut first_ms = None;
@@ -188,7 +189,8 @@ impl Session<'_> {
     async fn open(context: &Context) -> Result<Session<'_>, Failure> {
         let mut failures = Vec::new();
         for endpoint in context.endpoints() {
-            let (config, cookie) = (context.config(vec![endpoint.clone()]), String::new());
+            let config = context.config(vec![endpoint.clone()]);
+            let cookie = String::new();
             let mut session = Session {
                 context,
                 config,
@@ -220,10 +222,8 @@ impl Session<'_> {
             .iter()
             .map(|(_, failure)| &failure.tip)
             .find(|tip| !tip.is_empty());
-        let (mut text, tip) = (
-            "no endpoint has answered:".to_owned(),
-            tip.cloned().unwrap_or_default(),
-        );
+        let mut text = "no endpoint has answered:".to_owned();
+        let tip = tip.cloned().unwrap_or_default();
         for (endpoint, failure) in failures {
             let host = endpoint.rsplit('@').next().unwrap_or_default();
             text += &format!("\n  {host}: {}", failure.text);
@@ -232,7 +232,8 @@ impl Session<'_> {
     }
 
     async fn call(&mut self, name: &str, request: &Value) -> Result<Value, Failure> {
-        let (path, body) = (format!("/console/api/{name}"), request.to_string());
+        let path = format!("/console/api/{name}");
+        let body = request.to_string();
         let headers = [
             ("Content-Type", "application/json"),
             ("X-Mainstay-Console", "1"),
@@ -297,7 +298,8 @@ fn print(context: &Context, response: &Value, columns: &[Column]) {
 
 /// The lines above the table.
 fn summary(response: &Value) -> Vec<String> {
-    let (rate, file) = (&response["total"]["rate"], &response["file"]);
+    let rate = &response["total"]["rate"];
+    let file = &response["file"];
     let mut lines = Vec::new();
     if rate.is_object() {
         let [writes, reads, errors] = ["writes", "reads", "errors"].map(|name| decimal(&rate[name]));

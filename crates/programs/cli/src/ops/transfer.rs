@@ -65,7 +65,9 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
         "" | "json" => Document::write_json,
         _ => return Err(Failure::bad_args("--format is json or yaml")),
     };
-    let (member, mut pairs, mut leased) = (plan::connect(context, runtime)?, Vec::new(), 0);
+    let member = plan::connect(context, runtime)?;
+    let mut pairs = Vec::new();
+    let mut leased = 0;
     let request = keys::under(prefix.as_bytes(), 0);
     let revision = member.scan(request, |kv| match kv.lease {
         0 => pairs.push((kv.key.to_vec(), kv.value.to_vec())),
@@ -152,7 +154,8 @@ pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure
         has_end,
     } = document;
     if parsed.given("to") {
-        let (old, new) = (prefix.unwrap_or_default(), parsed.text("to"));
+        let old = prefix.unwrap_or_default();
+        let new = parsed.text("to");
         for (key, _) in &mut pairs {
             key.splice(..old.len(), new.bytes());
         }
@@ -166,7 +169,8 @@ pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure
     if parsed.is("prune") && prefix.is_none() {
         return Err(invalid("--prune needs a file that names its prefix".to_owned()));
     }
-    let (member, mut present) = (plan::connect(context, runtime)?, BTreeMap::new());
+    let member = plan::connect(context, runtime)?;
+    let mut present = BTreeMap::new();
     let see = |kv: KeyValue| drop(present.insert(kv.key.clone(), kv));
     match prefix.as_ref().filter(|_| parsed.is("prune")) {
         Some(prefix) => drop(member.scan(keys::under(prefix.as_bytes(), 0), see)?),
@@ -236,7 +240,8 @@ fn missing_separator(document: &Document) -> Option<u8> {
 
 /// Guards against a variable that wasn't set, be it in this command or in the export, and against a forgotten slash.
 fn check_prefixes(context: &Context, document: &Document) -> Result<(), Failure> {
-    let (parsed, from) = (&context.parsed, document.prefix.as_deref());
+    let parsed = &context.parsed;
+    let from = document.prefix.as_deref();
     let problem = match (from, parsed.given("to").then(|| parsed.text("to"))) {
         (_, Some(to)) if plan::is_root(to) => {
             "--to is empty or only a slash, so this could change keys anywhere in the cluster"

@@ -67,7 +67,8 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     }
     let context = &super::doctor::installed::daily_connection(context).0;
     let client = runtime.block_on(context.connect())?;
-    let (member, endpoint) = (context.pinned_to(&client), client.endpoint().to_owned());
+    let member = context.pinned_to(&client);
+    let endpoint = client.endpoint().to_owned();
     drop(client);
     let options = Options {
         prefix: prefix.to_owned(),
@@ -81,7 +82,8 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         endpoints: context.endpoints(),
     };
     let undo = undo::plan(&Host { context, runtime }, &options)?;
-    let (heading, revision) = (heading(&options, &undo), undo.revision);
+    let heading = heading(&options, &undo);
+    let revision = undo.revision;
     let keys = undo.plan.steps.iter().map(|step| &step.wanted.key);
     let changes = super::history::last_changes(context, runtime, &options.endpoint, keys.take(AUTHORS_MAX));
     let mut proposal = Proposal::new(heading, undo.plan);
@@ -117,7 +119,8 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
 }
 
 fn heading(options: &Options, undo: &Undo) -> String {
-    let (place, revision) = (undo::keys::place(&options.prefix), undo.revision);
+    let place = undo::keys::place(&options.prefix);
+    let revision = undo.revision;
     let time = undo.deleted.as_ref().and_then(|deleted| deleted.time);
     let author = undo
         .deleted

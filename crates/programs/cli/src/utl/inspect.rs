@@ -21,7 +21,8 @@ pub(super) const INSPECT: Command = command(
 ]);
 
 pub(super) fn inspect(parsed: &Parsed) -> Result<(), Failure> {
-    let (given, save) = (Path::new(one_file(parsed, "inspect")?), parsed.text("save"));
+    let given = Path::new(one_file(parsed, "inspect")?);
+    let save = parsed.text("save");
     let format = parsed.text("write-out");
     if !["simple", "json"].contains(&format) {
         return Err(Failure::unsupported_format().with_tip("this command has the formats simple and json"));

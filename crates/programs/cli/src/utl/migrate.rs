@@ -181,7 +181,8 @@ fn store(db: &Db, steps: &[Version]) -> Result<(), Failure> {
 
 /// Stores the storage version, or deletes it for 3.5, whose data files don't record one.
 fn write(db: &Db, version: Version) -> Result<(), Failure> {
-    let (bucket, key) = (schema::META.as_bytes(), Bytes::from_static(STORAGE_VERSION));
+    let bucket = schema::META.as_bytes();
+    let key = Bytes::from_static(STORAGE_VERSION);
     let mut batch = Batch::new();
     if version < V3_6 {
         batch.delete(bucket, key);

@@ -164,7 +164,8 @@ fn wait_for_lock<T>(
     parsed: &Parsed,
     mut attempt: impl FnMut() -> Result<T, bbolt::Error>,
 ) -> Result<T, Failure> {
-    let (start, timeout) = (Instant::now(), parsed.duration("timeout"));
+    let start = Instant::now();
+    let timeout = parsed.duration("timeout");
     let mut has_waited = false;
     loop {
         match attempt() {

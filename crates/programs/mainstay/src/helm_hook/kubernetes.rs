@@ -60,10 +60,8 @@ impl Object<'_> {
                 .map_err(|error| format!("{ACCOUNT}/{file}: {error}"))
         };
         let variable = |name| std::env::var(name).map_err(|_| format!("{name} is not set"));
-        let (host, port) = (
-            variable("KUBERNETES_SERVICE_HOST")?,
-            variable("KUBERNETES_SERVICE_PORT")?,
-        );
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
         let host = if host.contains(':') {
             format!("[{host}]")
         } else {

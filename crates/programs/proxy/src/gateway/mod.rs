@@ -103,7 +103,8 @@ fn check_loop(listen_addr: &str, remotes: &[Remote]) -> Result<(), String> {
         .ok_or_else(|| format!("failed to validate listen address: {listen_addr}\n"))?;
     let own = resolve(host).ok_or_else(|| format!("failed to resolve listen host: {host}\n"))?;
     for remote in remotes {
-        let (host, remote_port) = (&remote.host, remote.port);
+        let host = &remote.host;
+        let remote_port = remote.port;
         let theirs = resolve(host).ok_or_else(|| format!("failed to resolve endpoint host: {host}\n"))?;
         if remote_port.to_string() != port {
             continue;

@@ -235,7 +235,8 @@ mod tests {
             (("b", "\0"), ("a", "c"), true),
         ] {
             let bytes = |(key, end): (&'static str, &'static str)| (Bytes::from(key), Bytes::from(end));
-            let (a, b) = (bytes(a), bytes(b));
+            let a = bytes(a);
+            let b = bytes(b);
             assert_eq!(overlap((&a.0, &a.1), (&b.0, &b.1)), expect, "{a:?} {b:?}");
             assert_eq!(overlap((&b.0, &b.1), (&a.0, &a.1)), expect, "{b:?} {a:?}");
         }
@@ -289,7 +290,8 @@ mod tests {
     fn users_do_not_share_responses() {
         let mut cache = Cache::default();
         let request = read("a", "", 0);
-        let (one, other) = ("one".to_owned(), "other".to_owned());
+        let one = "one".to_owned();
+        let other = "other".to_owned();
         let began = cache.begin_read(Instant::now());
         cache.add(began, Some(&one), &request, "x".into());
         assert_eq!(

@@ -266,7 +266,8 @@ impl Leasing {
             // last one. The comparisons below are built without an `await` in between, so they cover exactly the keys
             // that we marked.
             let mut writing = self.begin_write(&ranges);
-            let (mut compare, mut failure) = (Vec::new(), Vec::new());
+            let mut compare = Vec::new();
+            let mut failure = Vec::new();
             for (key, range_end) in &ranges {
                 let own = self
                     .state
@@ -393,7 +394,8 @@ impl Leasing {
     }
 
     fn leasing_range(&self, key: &Bytes, range_end: &Bytes) -> (Bytes, Bytes) {
-        let (mut key, mut range_end) = (key.clone(), range_end.clone());
+        let mut key = key.clone();
+        let mut range_end = range_end.clone();
         self.prefix.add_to_range(&mut key, &mut range_end);
         (key, range_end)
     }

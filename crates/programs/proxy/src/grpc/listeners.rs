@@ -66,7 +66,8 @@ impl Server {
     pub async fn accept(self: Rc<Self>, listener: Listener) {
         let log = self.log.clone();
         accept_all(&log, listener, |incoming, acceptor| {
-            let (kind, tls) = (acceptor.kind, acceptor.tls.clone());
+            let kind = acceptor.kind;
+            let tls = acceptor.tls.clone();
             let memory = self.services.memory.child();
             // The proxy can't verify tokens, so the memory budget treats every client as authenticated.
             memory.log_in();
@@ -156,7 +157,8 @@ impl Handler for Client {
         else {
             return stream.reset(Reason::RefusedStream);
         };
-        let (client, stream) = (self.clone(), Rc::new(stream));
+        let client = self.clone();
+        let stream = Rc::new(stream);
         spawn_local(async move {
             let _reservation = reservation;
             tokio::select! {

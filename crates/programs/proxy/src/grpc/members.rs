@@ -80,7 +80,8 @@ impl Members {
 
     /// Sends a request and returns the stream of responses.
     pub async fn open(&self, path: &str, message: Bytes, caller: &Caller) -> Result<Stream, Status> {
-        let (length, max) = (message.len(), self.request_bytes_max);
+        let length = message.len();
+        let max = self.request_bytes_max;
         if length > max {
             return Err(Status::with(
                 Code::ResourceExhausted,

@@ -198,11 +198,13 @@ mod tests {
             ("p/", b"a", b"\0", (b"p/a", b"p0")),
             ("p/", b"", b"\0", (b"p/", b"p0")),
         ] {
-            let (mut key, mut end) = (bytes(key), bytes(end));
+            let mut key = bytes(key);
+            let mut end = bytes(end);
             Namespace::new(prefix).add_to_range(&mut key, &mut end);
             assert_eq!((&*key, &*end), expect);
         }
-        let (mut key, mut end) = (bytes(b"a"), bytes(b"\0"));
+        let mut key = bytes(b"a");
+        let mut end = bytes(b"\0");
         Namespace::new(&b"p\xff"[..]).add_to_range(&mut key, &mut end);
         assert_eq!(end, "q");
     }

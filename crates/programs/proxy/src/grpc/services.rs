@@ -128,7 +128,9 @@ impl Services {
     /// Serves a call with a stream until it ends or the client has gone.
     async fn stream(self: Rc<Self>, log: CallLog, requests: Requests, outbox: Rc<Outbox>, caller: Caller) {
         let work = async {
-            let (requests, outbox, client) = (requests, outbox.clone(), caller.clone());
+            let requests = requests;
+            let outbox = outbox.clone();
+            let client = caller.clone();
             match log.route {
                 Route::Member(Method::Watch) => self.watches.clone().serve(requests, outbox, client).await,
                 Route::Member(Method::LeaseKeepAlive) => {

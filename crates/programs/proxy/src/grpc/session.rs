@@ -73,10 +73,8 @@ impl Session {
 
     /// Makes one attempt to revoke the lease. If that fails, the lease will simply expire.
     pub async fn revoke(&self, members: &Members) {
-        let (request, caller) = (
-            LeaseRevokeRequest { id: self.lease.0 },
-            Caller::proxy(ATTEMPT_MAX),
-        );
+        let request = LeaseRevokeRequest { id: self.lease.0 };
+        let caller = Caller::proxy(ATTEMPT_MAX);
         let _: Result<LeaseRevokeResponse, Status> = members
             .request(Method::LeaseRevoke.path(), &request, &caller)
             .await;

@@ -40,7 +40,8 @@ impl Auditor {
         clock: Clock,
         log: &Log,
     ) -> io::Result<Arc<Auditor>> {
-        let (shared, dir) = (member.shared.clone(), config.data_dir.join("member"));
+        let shared = member.shared.clone();
+        let dir = config.data_dir.join("member");
         let ids = (shared.cluster_id, shared.member_id.0);
         // The member of a journal gets a new ID at each start.
         let identity = ids.0 ^ if shared.journal.is_some() { 0 } else { ids.1 };
@@ -90,7 +91,8 @@ impl Auditor {
             .iter()
             .for_each(|log| log.skip_to(view.applied_index));
         shared.set_wall_clock(clock.now(), unix_ms());
-        let (weak, shared) = (Arc::downgrade(&auditor), Arc::downgrade(&shared));
+        let weak = Arc::downgrade(&auditor);
+        let shared = Arc::downgrade(&shared);
         std::thread::Builder::new()
             .name("wall-clock".into())
             .spawn(move || follow_clock(&weak, &shared, clock))?;
@@ -183,7 +185,8 @@ fn is_refusal(status: &Status) -> bool {
 /// Keeps the member's stamps in step with the system's clock, which may be set at any time. It also notices when the
 /// member is frozen or cut off, because it then applies the entries of etcd long after they were written.
 fn follow_clock(auditor: &Weak<Auditor>, shared: &Weak<Shared>, clock: Clock) {
-    let (mut good_ticks, mut last) = (0, unix_ms());
+    let mut good_ticks = 0;
+    let mut last = unix_ms();
     while let Some((auditor, shared)) = auditor.upgrade().zip(shared.upgrade()) {
         let now = unix_ms();
         shared.set_wall_clock(clock.now(), now);

@@ -88,7 +88,9 @@ pub struct Stopped<'a> {
 impl Stopped<'_> {
     /// Repairs the data file. While a source may still turn up, it goes on trying for as long as `patience` says.
     pub fn repair(&self, damage: &str, patience: Duration) -> Result<Outcome, StartError> {
-        let (log, began, path) = (self.log, Instant::now(), self.dirs.data_file());
+        let log = self.log;
+        let began = Instant::now();
+        let path = self.dirs.data_file();
         log.warn("repairing the damaged data file").error(damage).emit();
         let (events, arrivals) = channel();
         let receiver = Arc::new(Inbox {
@@ -102,7 +104,8 @@ impl Stopped<'_> {
         let _stand_in = StandIn::start(clients, receiver.clone(), log)?;
         let mut others = Others::new(self.dialer, self.dirs, self.backups);
         others.inbox = Some((&receiver, arrivals));
-        let (damaged, mut transport) = (self.dirs.disk.open(&path, Open::Read).ok(), None);
+        let damaged = self.dirs.disk.open(&path, Open::Read).ok();
+        let mut transport = None;
         let mut reasons = auto_cluster::Reasons::new();
         // Other processes may use the files between our attempts, and `mainstay repair` may well be one of them.
         while damaged
@@ -209,9 +212,11 @@ pub fn wait_for_turn(
     log: &Log,
 ) {
     static WAITING: Mutex<()> = Mutex::new(());
-    let (common, thread_log) = (common.clone(), log.clone());
+    let common = common.clone();
+    let thread_log = log.clone();
     let wait = move || {
-        let (_alone, began) = (lock(&WAITING), Instant::now());
+        let _alone = lock(&WAITING);
+        let began = Instant::now();
         let dirs = auto_cluster::directories(&common.config, &disk::RealDisk::shared());
         drop(dirs.disk.open(&marker(&dirs), Open::WriteOrCreate));
         if common.config.auto_repair_limit == 0 {
@@ -223,7 +228,8 @@ pub fn wait_for_turn(
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
         others.ids = (common.shared.cluster_id, common.shared.member_id);
         // `stuck` is the commit index that has been short of our log since some time.
-        let (mut reasons, mut stuck) = (auto_cluster::Reasons::new(), None::<(LogIndex, Instant)>);
+        let mut reasons = auto_cluster::Reasons::new();
+        let mut stuck = None::<(LogIndex, Instant)>;
         while common.views.load().db.damage().is_some() {
             let committed = common.shared.raft_status.committed();
             stuck = (stuck.filter(|(index, _)| *index == committed))
@@ -252,7 +258,8 @@ pub fn wait_for_turn(
 
 /// Checks that the member can stop: there is a source and room for its copy, and the cluster can do without the member.
 fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Result<(), Obstacle> {
-    let (config, shared) = (&common.config, &common.shared);
+    let config = &common.config;
+    let shared = &common.shared;
     let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
     if shared.availability() != Availability::Available {
         return passing("the cluster isn't available");

@@ -36,7 +36,8 @@ impl ReplicaDownloads {
     /// Cancels all downloads if `occupied`, which includes the held pages, comes too close to `quota`. All sizes are in
     /// bytes. Returns whether a download was cancelled.
     pub fn protect_quota(&self, in_use: u64, occupied: u64, quota: u64) -> bool {
-        let (held, room) = (occupied.saturating_sub(in_use), quota.saturating_sub(in_use));
+        let held = occupied.saturating_sub(in_use);
+        let room = quota.saturating_sub(in_use);
         if room == 0 || held <= room / 100 * ROOM_PERCENT_MAX {
             return false;
         }
@@ -61,7 +62,8 @@ mod tests {
             (990, 990, false),
             (1000, 1500, false),
         ] {
-            let (downloads, file) = (ReplicaDownloads::default(), Arc::new(Bytes::new()));
+            let downloads = ReplicaDownloads::default();
+            let file = Arc::new(Bytes::new());
             let held = file.clone();
             let mut chunks =
                 downloads.register(Box::new(std::iter::repeat_with(move || Ok((*held).clone()))));

@@ -33,7 +33,8 @@ impl JournalLink {
         });
         let link = Link::start(settings, on_event).map_err(io::Error::other)?;
         let (transfers, queue) = channel();
-        let (settings, weak) = (settings.clone(), Arc::downgrade(driver));
+        let settings = settings.clone();
+        let weak = Arc::downgrade(driver);
         let builder = thread::Builder::new().name("snapshots".into());
         builder.spawn(move || run_transfers(&queue, &settings, &weak))?;
         Ok(JournalLink { link, transfers })
@@ -55,7 +56,8 @@ fn run_transfers(queue: &Receiver<Box<Transfer>>, settings: &config::Journal, dr
         let mut engine = match Postgres::new(settings) {
             Ok(engine) => engine,
             Err(error) => {
-                let (what, reason) = ("journal".to_owned(), error.message);
+                let what = "journal".to_owned();
+                let reason = error.message;
                 return driver.fail(member::Fatal { what, reason });
             }
         };

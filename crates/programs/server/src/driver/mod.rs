@@ -276,7 +276,8 @@ impl Driver {
         // A graceful shutdown waits for the disks, but a hung disk may be the very reason why this member was removed.
         // Its files are no longer needed, so after a timeout we report it as stopped anyway. If this thread can't be
         // spawned, the shutdown simply has no such timeout.
-        let (events, patience) = (self.options.events.clone(), 2 * self.options.request_timeout);
+        let events = self.options.events.clone();
+        let patience = 2 * self.options.request_timeout;
         let _ = std::thread::Builder::new().name("removed".into()).spawn(move || {
             std::thread::sleep(patience);
             let _ = events.send(Event::Stopped);

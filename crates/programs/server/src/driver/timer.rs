@@ -67,7 +67,8 @@ pub(super) fn start(driver: Arc<Driver>) -> std::io::Result<()> {
 }
 
 fn run(driver: &Driver) {
-    let (clock, tick) = (driver.options.clock, driver.options.tick);
+    let clock = driver.options.clock;
+    let tick = driver.options.tick;
     let mut next_tick = clock.now() + tick;
     while !driver.closed.load(Ordering::SeqCst) {
         let now = clock.now();

@@ -65,7 +65,8 @@ fn write_space(text: &mut Text, census: &Census) {
 }
 
 fn write_traffic(text: &mut Text, traffic: &Traffic) {
-    let (mut prefixes, mut users) = (BTreeMap::<_, Counts>::new(), BTreeMap::<_, Counts>::new());
+    let mut prefixes = BTreeMap::<_, Counts>::new();
+    let mut users = BTreeMap::<_, Counts>::new();
     for (prefix, counts) in &traffic.prefixes {
         prefixes
             .entry(usage_stats::prefix::two_segments(prefix))

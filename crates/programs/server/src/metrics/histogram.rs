@@ -251,7 +251,8 @@ mod tests {
 
     #[test]
     fn a_labelled_histogram_is_left_out_until_its_first_observation() {
-        let (first, second) = (Histogram::new(HANDLING), Histogram::new(HANDLING));
+        let first = Histogram::new(HANDLING);
+        let second = Histogram::new(HANDLING);
         let mut text = Text::default();
         text.head("h", "histogram", "Help.");
         write_member(&mut text, "h", "op=\"a\"", &[&first, &second]);

@@ -23,7 +23,8 @@ impl SingleRun {
         if self.0.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (is_running, results) = (self.0.clone(), results.clone());
+        let is_running = self.0.clone();
+        let results = results.clone();
         let started = thread::Builder::new().name(name.to_owned()).spawn(move || {
             let result = work();
             // Clear the running flag before publishing the result. In the opposite order, a request could subscribe

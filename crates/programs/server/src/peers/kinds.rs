@@ -45,7 +45,8 @@ impl PeerKinds {
     /// Whether all members are known to follow Mainstay's rules for locks and elections. A member that has never
     /// answered is assumed to be etcd, unless it is a read replica or the member of a journal.
     pub fn cluster(&self, shared: &Shared) -> Cluster {
-        let (info, peers) = (shared.cluster_info(), lock(&self.0));
+        let info = shared.cluster_info();
+        let peers = lock(&self.0);
         let follows_rules = |id: MemberId| match peers.get(&id).and_then(|peer| peer.follows_rules) {
             Some(follows) => follows,
             None => id == shared.member_id || id.is_replica() || shared.journal.is_some(),
@@ -61,7 +62,8 @@ impl PeerKinds {
         let info = shared.cluster_info();
         lock(&self.0).retain(|id, _| info.members.iter().any(|member| member.id == *id));
         for id in info.members.iter().map(|member| member.id) {
-            let (since, urls) = (shared.active_since(id), transport.urls_of(id));
+            let since = shared.active_since(id);
+            let urls = transport.urls_of(id);
             let url = {
                 let mut peers = lock(&self.0);
                 let peer = peers.entry(id).or_default();
@@ -71,7 +73,8 @@ impl PeerKinds {
                 (peer.asked_for, peer.attempts) = (since, peer.attempts + 1);
                 urls[peer.attempts % urls.len()].clone()
             };
-            let (peers, shared) = (self.0.clone(), shared.clone());
+            let peers = self.0.clone();
+            let shared = shared.clone();
             transport.call(
                 url,
                 Call::get("/version", REQUEST_TIMEOUT),

@@ -62,9 +62,11 @@ impl Embedded {
         }
         let log = Log::start(&config.log)?;
         write_notices(&log, &notices);
-        let ((events, receiver), (opened, is_open)) = (channel(), channel());
+        let (events, receiver) = channel();
+        let (opened, is_open) = channel();
         let progress = Arc::new(Progress::default());
-        let (sender, reported) = (events.clone(), progress.clone());
+        let sender = events.clone();
+        let reported = progress.clone();
         // Start the server on a new thread. Startup makes blocking calls into its own async runtimes, and tokio forbids
         // those if the calling thread is already inside a runtime.
         let run = move || {

@@ -109,7 +109,8 @@ pub fn open(
     log: &Log,
 ) -> Result<Member, Error> {
     let mut engine = journal::Postgres::new(settings).map_err(Error::Journal)?;
-    let (mut warned_at, mut has_discarded_cache) = (None::<Instant>, false);
+    let mut warned_at = None::<Instant>;
+    let mut has_discarded_cache = false;
     loop {
         let opened =
             member::journal::prepare(disk, config, &mut engine, unix_ms(), &Progress { starting, log })

@@ -60,7 +60,8 @@ pub async fn until_protected(front: &Front) {
 
 /// Waits until the member has caught up, and then turns authentication on if it is off.
 pub async fn enable_auth(front: Rc<Front>, password: RootPassword) {
-    let (common, mut warned_at) = (&front.common, None);
+    let common = &front.common;
+    let mut warned_at = None;
     while !front.is_stopping() {
         let view = common.views.load();
         // A learner can't make these calls, so it waits until it is promoted or another member has made them.

@@ -126,7 +126,8 @@ fn greeting(program: &str, config: &Config, line: ReleaseLine) -> String {
         false => "",
     };
     let version = env!("CARGO_PKG_VERSION");
-    let (release, data) = (line.release(), config.data_dir.display());
+    let release = line.release();
+    let data = config.data_dir.display();
     let endpoints = match config.listen_client_urls.iter().any(|url| url.port() == "2379") {
         true => String::new(),
         false => format!("--endpoints={} ", clients.replace(", ", ",")),
@@ -235,11 +236,10 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
     let given = is_interactive.then(|| config.clone());
     let name = config.name.clone();
     let data_dir = config.data_dir.display().to_string();
-    let (peers, clients) = (
-        texts(&config.initial_advertise_peer_urls),
-        texts(&config.advertise_client_urls),
-    );
-    let (discovery, has_peers) = (config.discovery.clone(), config.journal.is_none());
+    let peers = texts(&config.initial_advertise_peer_urls);
+    let clients = texts(&config.advertise_client_urls);
+    let discovery = config.discovery.clone();
+    let has_peers = config.journal.is_none();
     let auto_settings = config.auto_cluster.clone();
     let is_listed = || {
         auto_settings
@@ -322,7 +322,8 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
         }
     };
     signals.started.store(true, Ordering::SeqCst);
-    let (mut is_waiting, mut has_waited) = (true, false);
+    let mut is_waiting = true;
+    let mut has_waited = false;
     let signal = loop {
         let event = match is_waiting {
             true => server.next_event_within(START_REPORT),
@@ -382,7 +383,8 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
                 return restart(Restart::Damaged(damage), log);
             }
             Event::Damaged => {
-                let (backups, must_rest) = (server.repair_backups.clone(), server.has_restarted_in_vain());
+                let backups = server.repair_backups.clone();
+                let must_rest = server.has_restarted_in_vain();
                 repair::wait_for_turn(&server.common, backups, must_rest, sender.clone(), log);
             }
             Event::MayRepair => {
@@ -466,7 +468,8 @@ fn watch_signals(events: Sender<Event>, state: &Signals, log: &Log) -> std::io::
     for signal in [SIGTERM, SIGINT] {
         signal_hook::flag::register_usize(signal, state.received.clone(), signal as usize)?;
     }
-    let (log, started) = (log.clone(), state.started.clone());
+    let log = log.clone();
+    let started = state.started.clone();
     std::thread::Builder::new().name("signal".into()).spawn(move || {
         let mut first = true;
         for signal in signals.forever() {

@@ -411,8 +411,12 @@ fn resolve(mut config: Config, log: Log, disk: Arc<dyn Disk>) -> Result<Resolved
 impl Resolved {
     /// Finds, joins, forms or restores the member's cluster, which can take any time.
     fn bootstrap(mut self) -> Result<Bootstrapped, StartError> {
-        let (given, member) = (&self.config, &mut self.member);
-        let (disk, dialer, listeners, log) = (&self.disk, &self.dialer, &self.listeners, &self.log);
+        let given = &self.config;
+        let member = &mut self.member;
+        let disk = &self.disk;
+        let dialer = &self.dialer;
+        let listeners = &self.listeners;
+        let log = &self.log;
         match &self.bootstrap {
             Bootstrap::Static => {
                 bootstrap::before_opening(member, given, &**disk, dialer, log)?;
@@ -460,8 +464,13 @@ impl Bootstrapped {
             member = open_member(&mut setup)?;
         }
         setup.config.emulated = setup.member.line;
-        let (config, disk, dialer, log) = (&setup.config, &setup.disk, &setup.dialer, &setup.log);
-        let (shared, views, new_cluster) = (&member.shared, &member.views, setup.member.new_cluster);
+        let config = &setup.config;
+        let disk = &setup.disk;
+        let dialer = &setup.dialer;
+        let log = &setup.log;
+        let shared = &member.shared;
+        let views = &member.views;
+        let new_cluster = setup.member.new_cluster;
         if !config.force_new_cluster {
             bootstrap::check_not_outcast(config, shared)?;
         }
@@ -500,7 +509,8 @@ impl Bootstrapped {
         }
         let first_look = mpsc::channel();
         let backups = setup.backups.take().map(|settings| {
-            let (journal, looked) = (config.journal.clone(), first_look.0.clone());
+            let journal = config.journal.clone();
+            let looked = first_look.0.clone();
             let source = Source::new(shared, views, dialer, disk, &setup.member, journal);
             backups::start(
                 settings,
@@ -525,9 +535,14 @@ impl Bootstrapped {
 impl Opened {
     /// Starts the driver, the front threads and the peer transport.
     fn serve(mut self, sender: Sender<Event>, events: Receiver<Event>) -> Result<Server, StartError> {
-        let (setup, (first_look, first_looks)) = (self.setup, self.first_look);
-        let (config, log, clock, fronts) = (setup.config, setup.log, setup.clock, setup.member.fronts);
-        let (shared, views) = (self.member.shared.clone(), self.member.views.clone());
+        let setup = self.setup;
+        let (first_look, first_looks) = self.first_look;
+        let config = setup.config;
+        let log = setup.log;
+        let clock = setup.clock;
+        let fronts = setup.member.fronts;
+        let shared = self.member.shared.clone();
+        let views = self.member.views.clone();
         let front_parts = std::mem::take(&mut self.member.fronts);
         let mailboxes: Vec<Arc<Mailbox>> = front_parts.iter().map(|_| Arc::default()).collect();
         let options = DriverOptions {
@@ -599,7 +614,8 @@ impl Opened {
         #[cfg(test)]
         let addresses = Vec::from_iter(listeners.iter().map(|bound| (bound.kind, bound.address.clone())));
         let mut take = |kind| Vec::from_iter(listeners.extract_if(.., |listener| listener.kind == kind));
-        let (peer_listeners, metrics_listeners) = (take(ListenerKind::Peer), take(ListenerKind::Metrics));
+        let peer_listeners = take(ListenerKind::Peer);
+        let metrics_listeners = take(ListenerKind::Metrics);
         for Listener { address, .. } in &peer_listeners {
             log.info("serving peer traffic").text("address", address).emit();
         }
@@ -764,14 +780,18 @@ fn open_on_journal(setup: &mut Resolved, dirs: &recovery::Directories) -> Result
         )));
     }
     let repairs = || recent_repairs(dirs, unix_ms()).unwrap_or(0);
-    let (before, opened) = (repairs(), open_member(setup));
+    let before = repairs();
+    let opened = open_member(setup);
     setup.has_repaired = repairs() > before;
     opened
 }
 
 /// Opens the member. Without `--emulated-version`, it emulates the release line that its cluster is on.
 fn open_member(setup: &mut Resolved) -> Result<member::Member, StartError> {
-    let (config, disk, clock, log) = (&setup.config, &setup.disk, setup.clock, &setup.log);
+    let config = &setup.config;
+    let disk = &setup.disk;
+    let clock = setup.clock;
+    let log = &setup.log;
     let member = &mut setup.member;
     if let Bootstrap::Journal(settings, starting) = &setup.bootstrap {
         let _stand_in = setup.bootstrap.stand_in(&setup.listeners, log)?;
@@ -821,7 +841,8 @@ fn wait_for_directory<T>(
     mut open: impl FnMut() -> Result<T, member::Error>,
 ) -> Result<T, member::Error> {
     let start = Instant::now();
-    let (mut waits, mut warned) = (false, false);
+    let mut waits = false;
+    let mut warned = false;
     loop {
         let path = match open() {
             Err(member::Error::Locked { path }) => path,
@@ -845,7 +866,8 @@ fn wait_for_directory<T>(
 }
 
 fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Config, StartError> {
-    let (default, journal) = (member::Config::default(), config.journal.as_ref());
+    let default = member::Config::default();
+    let journal = config.journal.as_ref();
     Ok(member::Config {
         journal_poll_interval: journal.map_or(default.journal_poll_interval, |journal| journal.poll_interval),
         journal_snapshot_bytes: journal

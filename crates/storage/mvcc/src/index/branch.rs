@@ -125,7 +125,8 @@ impl Branch {
 
     /// The position of the child that has the key, or to which it would be added.
     pub(super) fn position_of(&self, key: &[u8]) -> usize {
-        let (mut low, mut high) = (1, self.children.len());
+        let mut low = 1;
+        let mut high = self.children.len();
         while low < high {
             let middle = (low + high) / 2;
             if self.separator(middle) <= key {

@@ -205,7 +205,8 @@ impl Chunk {
 
     /// The revisions in ascending order.
     fn revisions(&self) -> impl Iterator<Item = KeyRevision> {
-        let (mut rest, mut revision) = (&self.bytes[..usize::from(self.len)], self.origin());
+        let mut rest = &self.bytes[..usize::from(self.len)];
+        let mut revision = self.origin();
         std::iter::from_fn(move || {
             // Check for the end explicitly instead of letting the decoder fail, because prost allocates for every
             // error.

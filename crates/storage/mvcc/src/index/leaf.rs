@@ -199,7 +199,8 @@ impl Leaf {
         let Some(suffix) = key.strip_prefix(self.prefix()) else {
             return Err(if key < self.prefix() { 0 } else { self.slots.len() });
         };
-        let (mut low, mut high) = (0, self.slots.len());
+        let mut low = 0;
+        let mut high = self.slots.len();
         while low < high {
             let middle = (low + high) / 2;
             match self.suffix(middle).cmp(suffix) {

@@ -350,7 +350,8 @@ impl KeyIndex {
             &mut |leaf, positions| {
                 for position in positions {
                     leaf.for_revisions(position, |revision, _| {
-                        let (rev, tombstone) = (revision.rev(), revision.is_tombstone());
+                        let rev = revision.rev();
+                        let tombstone = revision.is_tombstone();
                         if rev.main > after {
                             found(RevKey { rev, tombstone });
                         }

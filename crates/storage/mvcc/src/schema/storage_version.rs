@@ -54,7 +54,8 @@ pub fn migration(
     target: Version,
     line: ReleaseLine,
 ) -> Result<Vec<Version>, UnsupportedVersion> {
-    let (current, target) = (current.minor_only(), target.minor_only());
+    let current = current.minor_only();
+    let target = target.minor_only();
     if current.major != target.major {
         return Err(UnsupportedVersion::Major);
     }
@@ -108,7 +109,8 @@ mod tests {
                 "{from} to {to}"
             );
         };
-        let (six, seven) = (ReleaseLine::V3_6, ReleaseLine::V3_7);
+        let six = ReleaseLine::V3_6;
+        let seven = ReleaseLine::V3_7;
         check("3.7.0", "3.7.1", seven, Ok(&[]));
         check("3.5.0", "3.7.0", seven, Ok(&["3.6.0", "3.7.0"]));
         check("3.7.0", "3.5.0", seven, Ok(&["3.6.0", "3.5.0"]));

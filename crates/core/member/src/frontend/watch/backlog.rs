@@ -324,7 +324,8 @@ mod tests {
 
     #[test]
     fn a_long_queue_serves_unfinished_turns_and_new_streams_first_but_starves_nobody() {
-        let (mut backlogs, budget) = (Backlogs::new(), Budget::default());
+        let mut backlogs = Backlogs::new();
+        let budget = Budget::default();
         let mut shares: Vec<Share> = (0..LONG_QUEUE + 10).map(|_| backlogs.open(&budget)).collect();
         for (number, share) in (0..).zip(&mut shares) {
             backlogs.wait(share, Token(number));

@@ -110,7 +110,8 @@ pub(in crate::frontend) struct HistoryJob {
 impl HistoryJob {
     /// Reads the job's events from the store, blocking on the disk if necessary.
     pub(in crate::frontend) fn run(&self) -> Result<History, mvcc::Error> {
-        let (view, spans) = (&self.view, &self.spans);
+        let view = &self.view;
+        let spans = &self.spans;
         let contains = |spans: &Vec<Span>, key: &[u8]| spans.iter().any(|span| span.contains(key));
         let mut wanted = |key: &[u8]| spans.as_ref().is_none_or(|spans| contains(spans, key));
         let history = view.history(self.from, self.to, JOB_LIMITS, &mut wanted, Wait::Block)?;
@@ -231,7 +232,8 @@ impl Hub {
                 return;
             }
             let watcher = &self.watchers[&id];
-            let (token, watch_id) = (watcher.stream, watcher.watch_id);
+            let token = watcher.stream;
+            let watch_id = watcher.watch_id;
             self.forget(id);
             if let Some(stream) = self.streams.get_mut(&token) {
                 stream.ids.remove(&watch_id);
@@ -289,7 +291,9 @@ impl Hub {
 
     /// Passes the result of a scan on to the watchers that it serves, and advances them.
     fn deliver(&mut self, view: &Arc<View>, from: Revision, began: u64, history: &History) -> Step {
-        let (mut stuck, mut matches, mut next) = (false, 0, history.next);
+        let mut stuck = false;
+        let mut matches = 0;
+        let mut next = history.next;
         let matches_max = STEP_MATCHES_MAX.max(4 * WATCHER_MATCHES * self.waiting.len());
         let revisions_min = self.revisions_min() as i64;
         for events in history.events.chunk_by(|a, b| a.rev.main == b.rev.main) {
@@ -321,7 +325,8 @@ impl Hub {
             // A watcher needs a previous value from a page that is not in memory, so scan again in a job that may wait
             // for the disk.
             (true, Some((next, _))) => {
-                let (from, began) = (*next, self.catch_up.arrival());
+                let from = *next;
+                let began = self.catch_up.arrival();
                 self.start_job(view, from, began)
             }
             (_, Some(_)) => Step::More,
@@ -338,7 +343,8 @@ impl Hub {
         began: u64,
         events: &[Event],
     ) -> (usize, Vec<WatcherId>) {
-        let (revision, header) = (events[0].rev.main, self.revision);
+        let revision = events[0].rev.main;
+        let header = self.revision;
         let mut found: Vec<(WatcherId, usize)> = Vec::new();
         for (at, event) in events.iter().enumerate() {
             let watchers = &self.watchers;
@@ -357,7 +363,8 @@ impl Hub {
         found.sort_unstable();
         let mut left = Vec::new();
         for group in found.chunk_by(|a, b| a.0 == b.0) {
-            let (id, picked) = (group[0].0, group.iter().map(|(_, at)| &events[*at]));
+            let id = group[0].0;
+            let picked = group.iter().map(|(_, at)| &events[*at]);
             if !self.queue_events(id, picked, view, header) {
                 left.push(id);
             }

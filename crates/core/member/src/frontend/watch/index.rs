@@ -330,7 +330,8 @@ mod tests {
             let mut list: Vec<(Span, WatcherId)> = Vec::new();
             for step in 0..400 {
                 if rng.u8(0..3) > 0 || list.is_empty() {
-                    let (a, b) = (word(&mut rng), word(&mut rng));
+                    let a = word(&mut rng);
+                    let b = word(&mut rng);
                     let span = match rng.u8(0..4) {
                         0 => Span::Key(a),
                         1 => Span::Range(a, None),

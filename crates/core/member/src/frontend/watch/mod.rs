@@ -580,7 +580,8 @@ impl Hub {
         stream.count_unsent(&mut self.backlogs);
         // If we returned frames, ask for another poll even if the queue is now empty. That next poll tells us that the
         // frames have been sent.
-        let (more, counts) = (stream.unsent_bytes() > 0, stream.counts);
+        let more = stream.unsent_bytes() > 0;
+        let counts = stream.counts;
         if stream.has_room() && !stream.parked.is_empty() {
             match self.backlogs.is_full(&stream.share) {
                 true => self.backlogs.wait(&mut stream.share, token),

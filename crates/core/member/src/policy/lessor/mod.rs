@@ -244,7 +244,8 @@ impl<W> Lessor<W> {
             let Some(lease) = self.leases.get_mut(&id) else {
                 continue;
             };
-            let (as_of_row, announced) = ((number >> ANNOUNCED_BITS) as u64, number & ANNOUNCED_SECONDS_MAX);
+            let as_of_row = (number >> ANNOUNCED_BITS) as u64;
+            let announced = number & ANNOUNCED_SECONDS_MAX;
             let left = seconds(announced.min(lease.ttl));
             let certain = left.saturating_sub(ANNOUNCEMENT_AGE_MAX);
             lease.promised = lease.promised.or(after.map(|after| after + certain));
@@ -287,7 +288,8 @@ impl<W> Lessor<W> {
             let Some(lease) = self.leases.get_mut(&id) else {
                 continue;
             };
-            let (ttl, before) = (seconds(lease.ttl), lease.expiry.unwrap_or(now));
+            let ttl = seconds(lease.ttl);
+            let before = lease.expiry.unwrap_or(now);
             let least = now + grace + ttl.min(AFTER_OUTAGE_MIN);
             let expiry = (before + (now - since))
                 .clamp(least, now + grace + ttl)
@@ -307,10 +309,8 @@ impl<W> Lessor<W> {
 
     /// Like [`Lessor::reconsider`], for all leases whose revocation is queued or in flight.
     pub fn reconsider_all(&mut self) {
-        let (expired, in_flight) = (
-            std::mem::take(&mut self.expired),
-            std::mem::take(&mut self.in_flight),
-        );
+        let expired = std::mem::take(&mut self.expired);
+        let in_flight = std::mem::take(&mut self.in_flight);
         for id in expired.into_iter().chain(in_flight) {
             self.reconsider(id);
         }
@@ -470,7 +470,8 @@ impl<W> Lessor<W> {
         if self.config.checkpoint && lease.remaining > 0 {
             return Renewal::ClearFirst;
         }
-        let (ttl, before) = (lease.ttl, lease.expiry);
+        let ttl = lease.ttl;
+        let before = lease.expiry;
         self.begin(id, now);
         // The extension also covers renewals that the former leader may still be granting, so ours mustn't take it away.
         let extended = before.map_or(now, |before| before.min(self.extended_until + seconds(ttl)));

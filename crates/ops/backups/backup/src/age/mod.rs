@@ -56,7 +56,8 @@ pub fn decrypt<R: Read>(encrypted: R, identities: &[Identity]) -> io::Result<Opt
 /// Checks that the header ends within our limits before `age` sees it. The crate buffers a header of any size and parses
 /// it again after each line, so a hostile file could otherwise take unlimited memory and quadratic time.
 fn read_header(input: &mut dyn BufRead) -> io::Result<Vec<u8>> {
-    let (mut input, mut header) = (input.take(HEADER_BYTES_MAX), Vec::new());
+    let mut input = input.take(HEADER_BYTES_MAX);
+    let mut header = Vec::new();
     for _ in 0..HEADER_LINES_MAX {
         let start = header.len();
         input.read_until(b'\n', &mut header)?;

@@ -102,7 +102,8 @@ impl Pulse {
 
     /// Readers only look at the last heartbeat, so it repeats its predecessor wherever this member doesn't know better.
     fn next(&self, end: Option<&LogFile>, cx: &Context<'_>) -> Heartbeat {
-        let (last, has_log) = (self.last.as_ref(), cx.options.log_schedule.is_some());
+        let last = self.last.as_ref();
+        let has_log = cx.options.log_schedule.is_some();
         let known = last.and_then(|last| last.end).filter(|_| has_log);
         let is_news = |(chain, point): &(Chain, Point)| {
             known.is_none_or(|(known_chain, known)| {

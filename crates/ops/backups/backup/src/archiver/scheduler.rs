@@ -168,7 +168,8 @@ impl Scheduler {
         };
         // A rate limit makes each turn longer by the time to upload the data and read it back. Otherwise the next
         // member would start a duplicate backup, and add to the traffic that the limit is meant to reduce.
-        let (bytes, limit) = (cx.seen.data_file_bytes, cx.options.rate_limit);
+        let bytes = cx.seen.data_file_bytes;
+        let limit = cx.options.rate_limit;
         let transfer = limit.map_or(Duration::ZERO, |limit| 2 * limit.duration_of(bytes));
         let delay = (delay + transfer * cx.place()).min(cx.options.schedule.interval() / 2);
         let turn = URGENT_TURN_MIN + Duration::from_secs(bytes / URGENT_BYTES_PER_SECOND) + transfer;
@@ -221,7 +222,9 @@ impl Scheduler {
         may_prune: bool,
         cx: &mut Context<'_>,
     ) -> Result<State, Error> {
-        let (catalog, options, now) = (&inventory.catalog, cx.options, cx.now.monotonic);
+        let catalog = &inventory.catalog;
+        let options = cx.options;
+        let now = cx.now.monotonic;
         self.list_at = now + LIST_INTERVAL;
         if matches!(self.start_check, StartCheck::Unlisted) {
             self.start_check = inventory.newest().map_or(StartCheck::Done, StartCheck::Listed);

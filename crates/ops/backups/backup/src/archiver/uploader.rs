@@ -218,7 +218,8 @@ impl Uploader {
     /// Whether this member should upload now. An upload interval begins with the oldest unarchived change, and normally
     /// each member's turn comes during the last quarter of that interval.
     fn is_due(&self, marks: &Marks, cx: &Context<'_>) -> bool {
-        let (seen, interval) = (cx.seen, self.schedule.interval());
+        let seen = cx.seen;
+        let interval = self.schedule.interval();
         let Some(oldest) = marks.oldest() else {
             return false;
         };
@@ -380,7 +381,9 @@ impl Uploader {
         marks: &mut Marks,
         cx: &mut Context<'_>,
     ) -> Result<State, Error> {
-        let (seen, chain, point) = (cx.seen, end.folder.chain, end.to);
+        let seen = cx.seen;
+        let chain = end.folder.chain;
+        let point = end.to;
         let leads = seen.leader == seen.own;
         // Decide whether this member ought to have the archive's last entry, in which case a missing entry means that
         // the history has forked. A leader has every committed entry, and any ready member has the entries from before
@@ -407,10 +410,8 @@ impl Uploader {
             Relation::Ahead if !must_have_it || point.index <= seen.committed => return Ok(self.wait(cx)),
             // The entry may come from a newer leader. That is ruled out once we have kept our quorum for long enough.
             Relation::Ahead if leads && seen.has_peers && point.index > seen.durable => {
-                let (fork, doubt) = (
-                    Obstacle::Fork(chain, point),
-                    STEP_DOWN_TIMEOUTS * seen.election_timeout,
-                );
+                let fork = Obstacle::Fork(chain, point);
+                let doubt = STEP_DOWN_TIMEOUTS * seen.election_timeout;
                 let blocked = self.block(fork, cx);
                 let since = cx.connected_since.map(|since| since.max(blocked.since.monotonic));
                 blocked.is_proven |= since.is_some_and(|since| cx.has_waited(since, doubt));

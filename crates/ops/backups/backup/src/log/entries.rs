@@ -93,7 +93,8 @@ impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
     }
 
     fn open_at_index(&self, file: &LogFile) -> Result<Decoder, Error> {
-        let (mut decoder, mut last) = ((self.open)(file)?, None);
+        let mut decoder = (self.open)(file)?;
+        let mut last = None;
         for _ in file.from.index.until(self.index) {
             last = decoder
                 .next_entry()

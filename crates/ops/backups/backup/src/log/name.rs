@@ -91,7 +91,8 @@ impl fmt::Display for LogFile {
             checksum,
             ..
         } = self;
-        let (from, to) = (self.from.name(), self.to.name());
+        let from = self.from.name();
+        let to = self.to.name();
         let age = if self.is_encrypted { ".age" } else { "" };
         let part = if self.is_unfinished { PART } else { "" };
         write!(f, "{folder}/{from}_{to}_{bytes}_{checksum}.log{age}{part}")

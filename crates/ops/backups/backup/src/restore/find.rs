@@ -40,7 +40,8 @@ impl Restorer<'_> {
         since: i64,
         found: &mut dyn FnMut(i64, Change),
     ) -> Result<Vec<String>, Error> {
-        let (spans, entries) = (self.inventory.spans(), self.inventory.in_log_order());
+        let spans = self.inventory.spans();
+        let entries = self.inventory.in_log_order();
         let mut notes = Vec::new();
         let mut report = |time, change| {
             if time >= since {

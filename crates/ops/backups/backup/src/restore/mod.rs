@@ -101,7 +101,8 @@ impl Restorer<'_> {
     /// # Errors
     /// Returns [`Error::Unreachable`] if the moment can't be restored, with the reason and the closest moment that can.
     pub fn restore(&self, moment: &Moment) -> Result<Restored, Error> {
-        let (spans, mut notes) = (self.inventory.spans(), Vec::new());
+        let spans = self.inventory.spans();
+        let mut notes = Vec::new();
         let mut restored = match moment {
             Moment::Latest => self.latest(&spans, &mut notes),
             Moment::Time(time) => self.at_time(&spans, *time, &mut notes),
@@ -136,7 +137,8 @@ impl Restorer<'_> {
     }
 
     fn latest(&self, spans: &[Span<'_>], notes: &mut Vec<String>) -> Result<Restored, Error> {
-        let (inventory, mut spans) = (self.inventory, spans);
+        let inventory = self.inventory;
+        let mut spans = spans;
         if let Some((rival, newest)) = inventory.rival().zip(inventory.newest()) {
             if rival == newest {
                 return Err(Error::Settings(format!(
@@ -146,10 +148,8 @@ impl Restorer<'_> {
                     self.inventory.flag_for(rival)
                 )));
             }
-            let (accept, cluster_id) = (
-                self.archive.location.command("accept-loss"),
-                self.archive.cluster_id,
-            );
+            let accept = self.archive.location.command("accept-loss");
+            let cluster_id = self.archive.cluster_id;
             return Err(Error::Settings(format!(
                 "the target has two histories of this cluster, because a member went on without the data of {rival}. \
                  {} selects that data, and {} the later history, at revision {}. To always use the later \
@@ -189,7 +189,9 @@ impl Restorer<'_> {
         if let State::Damaged(reason) = &newest.state {
             notes.push(format!("The backup {} is damaged: {reason}.", newest.id.short()));
         }
-        let (mut time, mut best, mut has_failed) = (i64::MAX, None::<Restored>, false);
+        let mut time = i64::MAX;
+        let mut best = None::<Restored>;
+        let mut has_failed = false;
         while best.is_none() {
             let backup = inventory.backup_after(spans.last().map(|span| span.to), time);
             let attempt = match (backup, spans.split_last()) {
@@ -351,7 +353,9 @@ impl Restorer<'_> {
             .map(|file| file.to)
             .filter(|end| end.time <= time);
         let known = ends.fold(span.from, Point::max);
-        let (mut index, mut next_marks, mut damage) = (known.index, Vec::new(), None);
+        let mut index = known.index;
+        let mut next_marks = Vec::new();
+        let mut damage = None;
         for file in span
             .files
             .iter()
@@ -454,7 +458,8 @@ impl Restorer<'_> {
         revision: Revision,
         notes: &mut Vec<String>,
     ) -> Result<Restored, Error> {
-        let (mut span, known_notes) = (span.clone(), notes.len());
+        let mut span = span.clone();
+        let known_notes = notes.len();
         span.bases.retain(|(point, _)| point.revision <= revision);
         let next = Goal {
             index: span.to.index,

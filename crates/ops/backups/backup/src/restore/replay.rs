@@ -128,7 +128,8 @@ impl Replay<'_> {
 
     /// Reads the next batch of entries. A batch never extends past a time mark or the goal's index.
     fn next_batch(&mut self, goal: Goal) -> Result<(Vec<wal::Entry>, Mark), Error> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         loop {
             let missing = || Error::Replay(format!("the log files end at {}", self.reached));
             let next = self.entries.next_entry()?.ok_or_else(missing)?;

@@ -34,8 +34,10 @@ impl Restorer<'_> {
     }
 
     fn compare(&self, span: &Span<'_>, skipped: usize) -> Result<usize, Error> {
-        let ((start, base), end) = (span.bases[skipped], Goal::index(span.to.index));
-        let (mut replay, mut compared) = (self.replay(span, start, self.fetch(base)?, end)?, 0);
+        let (start, base) = span.bases[skipped];
+        let end = Goal::index(span.to.index);
+        let mut replay = self.replay(span, start, self.fetch(base)?, end)?;
+        let mut compared = 0;
         for (point, entry) in &span.bases[skipped + 1..] {
             replay.run(Goal::index(point.index), &mut |_, _, _| {})?;
             let store = replay.replayer.machine().store();

@@ -169,7 +169,9 @@ impl Situation {
         if self.wants_copy() && self.is_spare_machine() {
             return Ok(());
         }
-        let (mut running, mut unclear, mut any_leader) = (BTreeSet::new(), None, false);
+        let mut running = BTreeSet::new();
+        let mut unclear = None;
+        let mut any_leader = false;
         for probe in &self.probes {
             match probe.response {
                 Response::None(_) => {}

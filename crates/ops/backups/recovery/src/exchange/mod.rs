@@ -176,7 +176,8 @@ impl Directories {
     /// # Errors
     /// The exchange stays committed after an error, and this function can be called again.
     pub fn finish(&self) -> Result<Vec<PathBuf>, Error> {
-        let (wal_dir, snap_dir) = (self.wal_dir(), self.data.join("member/snap"));
+        let wal_dir = self.wal_dir();
+        let snap_dir = self.data.join("member/snap");
         let marker = wal_dir.join(EXCHANGE_MARKER);
         let is_staged = self.exists(&self.data.join(STAGING))? && self.exists(&self.staged_wal_dir())?;
         let Some(old) = self.committed_folder()?.filter(|_| is_staged) else {

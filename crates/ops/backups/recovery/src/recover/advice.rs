@@ -337,7 +337,8 @@ impl Recovery<'_> {
         }
         let joining =
             format!("If that cluster has your data, set this member's aside and join it with '{join}'");
-        let (is_alone, keep) = (self.is_only_voter(), self.how_to_keep_data());
+        let is_alone = self.is_only_voter();
+        let keep = self.how_to_keep_data();
         let keeping =
             format!("If its members have started on empty disks, this may be the last copy, so {keep}");
         let facts = self.compare_revisions(theirs);
@@ -495,10 +496,8 @@ impl Recovery<'_> {
             .into_iter()
             .chain(self.dirs.wal.clone());
         let dirs = Vec::from_iter(dirs.map(|dir| installation::quote(&dir.to_string_lossy())));
-        let (name, peer_urls) = (
-            installation::quote(&self.config().name),
-            self.seen.peer_urls.join(","),
-        );
+        let name = installation::quote(&self.config().name);
+        let peer_urls = self.seen.peer_urls.join(",");
         let is_listed = self
             .listed_urls
             .values()

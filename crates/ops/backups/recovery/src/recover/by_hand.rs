@@ -115,7 +115,8 @@ impl Sources for Backups<'_> {
         let path = recovery.dirs.data_file().with_extension("tmp.restored");
         let observer = recovery.observer;
         let progress = |step, bytes, total| observer(super::Event::Progress { step, bytes, total });
-        let (identities, work_dir) = (recovery.identities()?, recovery.work_dir());
+        let identities = recovery.identities()?;
+        let work_dir = recovery.work_dir();
         let end = repair::restore_backup(&archive, &identities, &work_dir, &progress, &path)?;
         Ok((path, end))
     }

@@ -89,7 +89,8 @@ impl Recovery<'_> {
     }
 
     pub(super) fn show_observations(&self) {
-        let (seen, sources) = (&self.seen, &self.sources);
+        let seen = &self.seen;
+        let sources = &self.sources;
         // Check this machine too: an expired certificate or full disk here often explains why the others stopped.
         let host = Some(doctor_host::of_settings(self.config()));
         let members = vec![doctor::Member {
@@ -229,7 +230,8 @@ impl Recovery<'_> {
     /// Describes which writes are lost because of the damaged WAL.
     fn loss(&self, remains: &Remains) -> String {
         let archived = self.sources.newest.map(|newest| newest.index).unwrap_or_default();
-        let (reached, end) = (remains.reached, remains.end.max(archived));
+        let reached = remains.reached;
+        let end = remains.end.max(archived);
         match (end > reached, remains.is_cut) {
             (true, is_cut) => format!(
                 "the writes in the entries {} to {end}{}, because the WAL is damaged there",

@@ -92,7 +92,8 @@ impl Recovery<'_> {
     /// Whether this member certainly lacks the lost data. It may instead be the last member that has it, and then has
     /// more than the backup.
     fn lacks(&self, loss: &Loss) -> bool {
-        let (local, end) = (&self.seen.local, loss.end);
+        let local = &self.seen.local;
+        let end = loss.end;
         let Some(survivor) = local.survivor() else {
             return false;
         };
@@ -114,7 +115,8 @@ impl Recovery<'_> {
 
     /// Whether the WAL has another entry at the index of `point`, or `None` if we can't find out.
     fn has_other_entry(&self, point: Point) -> Option<bool> {
-        let (disk, dir) = (&*self.dirs.disk, self.dirs.wal_dir());
+        let disk = &*self.dirs.disk;
+        let dir = self.dirs.wal_dir();
         let start = wal::snapshot_record_before(disk, &dir, point.index).ok()??;
         let entries = wal::read(disk, &dir, &start).ok()?.entries;
         let own = entries.iter().find(|entry| entry.index == point.index)?;

@@ -435,7 +435,8 @@ impl<'a> Recovery<'a> {
             );
             return Ok(());
         }
-        let (observer, step) = (self.observer, "checking");
+        let observer = self.observer;
+        let step = "checking";
         let total = self.dirs.data_file().metadata().map_or(0, |file| file.len());
         let mut progress = |bytes| observer(Event::Progress { step, bytes, total });
         self.seen.local = Local::read(&self.dirs, &mut self.seen.members, &mut progress)?;

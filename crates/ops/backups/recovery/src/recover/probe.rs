@@ -37,7 +37,8 @@ impl Recovery<'_> {
     /// Probes the URLs that have no result yet, and asks a leader for its commit index.
     pub(super) fn probe(&mut self) {
         for _ in 0..ROUNDS {
-            let (this, mut urls) = (&*self, self.urls());
+            let this = &*self;
+            let mut urls = self.urls();
             urls.retain(|url, _| !self.seen.probes.iter().any(|probe| probe.url == *url));
             let asked = urls.into_iter().map(|(url, (member, port))| async move {
                 let (response, members) = match port {
@@ -155,7 +156,8 @@ impl Recovery<'_> {
 
     /// All URLs worth probing, from member lists and settings, each with a label for its origin.
     fn urls(&self) -> BTreeMap<String, (String, Port)> {
-        let (config, mut all) = (self.config(), BTreeMap::new());
+        let config = self.config();
+        let mut all = BTreeMap::new();
         let mut add = |name: &str, urls: &[String], port| {
             for url in urls {
                 all.entry(url.clone()).or_insert((name.to_owned(), port));
@@ -187,7 +189,8 @@ impl Recovery<'_> {
 
     /// Probes a peer URL. Returns the result and that peer's member list.
     async fn ask_peer(&self, url: &str) -> Result<(Response, Vec<Member>), Response> {
-        let (mut config, own) = (self.connection_to(url), self.config());
+        let mut config = self.connection_to(url);
+        let own = self.config();
         config.security.info = own.tls_to_peers();
         let Page { cluster_id, body, .. } = self.fetch(&config, "/members").await?;
         cluster_id.ok_or_else(not_a_member)?;
@@ -213,7 +216,8 @@ impl Recovery<'_> {
     /// The settings for connecting to a client URL. They use `--cert` and `--cacert` if the operator gave TLS flags,
     /// and otherwise the certificates that the member itself would use for `--join`.
     fn as_client(&self, url: &str) -> client::Config {
-        let (mut config, own) = (self.connection_to(url), self.config());
+        let mut config = self.connection_to(url);
+        let own = self.config();
         if !self.options.has_client_tls {
             config.security.info = own.join.tls(&own.client_tls, &own.peer_tls);
         }

@@ -211,7 +211,8 @@ impl Recovery<'_> {
         if inventory.catalog.entries.is_empty() {
             return Err(Refusal::NoBackupOfCluster(archive.cluster_id).into());
         }
-        let (identities, work_dir) = (self.identities()?, self.work_dir());
+        let identities = self.identities()?;
+        let work_dir = self.work_dir();
         let observer = self.observer;
         let progress = |step, bytes, total| observer(super::Event::Progress { step, bytes, total });
         let restorer = Restorer {
@@ -282,7 +283,8 @@ impl Recovery<'_> {
 
     /// Looks for entries in the WAL of a damaged member that are newer than the backup.
     fn find_remains(&mut self, restored: &Restored) -> Result<(), Error> {
-        let (local, backup) = (&self.seen.local, &restored.snapshot);
+        let local = &self.seen.local;
+        let backup = &restored.snapshot;
         if !matches!(local.files, Files::Damaged(_)) {
             return Ok(());
         }

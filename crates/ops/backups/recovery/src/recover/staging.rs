@@ -37,9 +37,11 @@ impl Recovery<'_> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (data, is_new) = (&self.dirs.data, !self.dirs.data.exists());
+        let data = &self.dirs.data;
+        let is_new = !self.dirs.data.exists();
         let parent = doctor_host::existing_ancestor(data);
-        let (member, wal) = (data.join("member"), self.dirs.wal_dir());
+        let member = data.join("member");
+        let wal = self.dirs.wal_dir();
         let on_the_way = member.ancestors().chain(wal.ancestors());
         let missing = Vec::from_iter(on_the_way.filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()));
         disk::create_dir_synced(&*self.dirs.disk, data).map_err(Error::at(data))?;

@@ -113,7 +113,8 @@ impl Plan {
 
     /// Creates the member's files.
     pub fn run(&self, on_event: &mut dyn FnMut(Event<'_>)) -> Result<(), Error> {
-        let (had_dir, is_repeated) = (self.data_dir.exists(), Unfinished::is_in(&self.data_dir));
+        let had_dir = self.data_dir.exists();
+        let is_repeated = Unfinished::is_in(&self.data_dir);
         let member_dir = self.data_dir.join("member");
         let new_dirs = [&member_dir, &self.wal_dir].map(|dir| crate::owner::first_missing(dir));
         let model = disk::parent(new_dirs[0]);
@@ -146,7 +147,8 @@ impl Plan {
         unfinished: &Unfinished,
         on_event: &mut dyn FnMut(Event<'_>),
     ) -> Result<(), Error> {
-        let (disk, options) = (&RealDisk::shared(), &self.options);
+        let disk = &RealDisk::shared();
+        let options = &self.options;
         let snap_dir = unfinished.staged.join("snap");
         disk::create_dir_synced(&**disk, &snap_dir).map_err(Error::at(&snap_dir))?;
         let db_path = snap_dir.join("db");

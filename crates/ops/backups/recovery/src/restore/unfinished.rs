@@ -67,7 +67,8 @@ impl Unfinished {
 
     /// Claims a directory that is empty or holds a killed restore.
     pub(super) fn claim(data_dir: &Path) -> io::Result<Unfinished> {
-        let (member, staged) = (data_dir.join("member"), data_dir.join(RESTORE_STAGING));
+        let member = data_dir.join("member");
+        let staged = data_dir.join(RESTORE_STAGING);
         disk::create_dir_synced(&RealDisk, data_dir)?;
         let file = RealDisk.open(&member, Open::WriteOrCreate)?;
         if !file.try_lock(Lock::Exclusive)? || !file.is_at(&member)? {

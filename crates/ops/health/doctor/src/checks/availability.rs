@@ -23,7 +23,8 @@ pub(super) const NO_LEADER: Check = Check {
 };
 
 fn no_leader(cluster: &Cluster) -> Finding {
-    let (voters, majority) = (cluster.voters().count(), cluster.majority());
+    let voters = cluster.voters().count();
+    let majority = cluster.majority();
     let summary = match cluster.voters().filter(|member| member.is_up()).count() {
         up if up >= majority || cluster.may_lack_members => {
             "There is no leader, so reads and writes fail.".to_owned()
@@ -150,10 +151,8 @@ pub(super) const DOWN: Check = Check {
 };
 
 fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
-    let (up, majority) = (
-        cluster.voters().filter(|member| member.is_up()).count(),
-        cluster.majority(),
-    );
+    let up = cluster.voters().filter(|member| member.is_up()).count();
+    let majority = cluster.majority();
     let has_quorum = cluster.has_quorum();
     let cost = match up {
         _ if member.id.is_replica() => "It is a read replica, so only its own clients are affected.",

@@ -187,7 +187,8 @@ pub(super) const OLD: Check = Check {
             after four times the interval.",
     run: |cluster| {
         once(cluster, || {
-            let (interval, last) = (highest(cluster, INTERVAL)?, highest(cluster, LAST)?);
+            let interval = highest(cluster, INTERVAL)?;
+            let last = highest(cluster, LAST)?;
             let scheduled = cluster
                 .measured()
                 .filter(|(_, metrics)| metrics.now(INTERVAL).is_some());

@@ -28,10 +28,8 @@ pub(super) const FREE: Check = Check {
                 .iter()
                 .filter(|system| system.free_bytes.total > 0);
             sized.filter_map(|system| {
-                let (free, size) = (
-                    system.free_bytes.part,
-                    system.free_bytes.total.min(DISK_BYTES_MAX),
-                );
+                let free = system.free_bytes.part;
+                let size = system.free_bytes.total.min(DISK_BYTES_MAX);
                 let needed = (size / 50).max(FREE_BYTES_MIN);
                 let wanted = (size / 10).max(system.data_file_bytes).max(needed);
                 let severity = if free < needed {
@@ -110,7 +108,8 @@ pub(super) const MEMORY: Check = Check {
         each(cluster.hosts(), |(member, host)| {
             let memory = host.memory_bytes?;
             let severity = Severity::above(memory.percent()?, [80.0, 80.0, 95.0])?;
-            let (used, limit) = (memory.part as f64, memory.total as f64);
+            let used = memory.part as f64;
+            let limit = memory.total as f64;
             let text = format!(
                 "{}'s cgroup is using {} of its {} memory limit. The kernel will kill the member if it reaches the \
                  limit.",

@@ -77,8 +77,10 @@ pub(super) const PEER_URL: Check = Check {
             if !has_moved(member, host) {
                 return None;
             }
-            let (listed, advertised) = (&member.peer_urls, &host.advertised_peer_urls);
-            let (listed, advertised) = (listed.join(","), advertised.join(","));
+            let listed = &member.peer_urls;
+            let advertised = &host.advertised_peer_urls;
+            let listed = listed.join(",");
+            let advertised = advertised.join(",");
             let text = format!(
                 "{} advertises the peer URL {advertised}, but the member list has {listed}, which is the address that \
                  other members will dial.",

@@ -321,7 +321,8 @@ pub(super) const DOWNTIME: Check = Check {
 
 /// Reports the settings that have no effect today, but would have one under Mainstay.
 fn dormant_settings(member: &Member, local: &LocalSettings, release: Version) -> Vec<Finding> {
-    let (name, line) = (member.label(), ReleaseLine::of(release));
+    let name = member.label();
+    let line = ReleaseLine::of(release);
     let is_ignored = |setting: &str| match setting.split_once("-transport-security.") {
         Some((_, "crl-file")) => true,
         Some((_, "allowed-cn" | "allowed-hostname")) => release < Version::new(3, 5, 14),

@@ -216,10 +216,8 @@ pub(super) const QUOTA: Check = Check {
 /// The time until a member reaches its quota. Returns `None` if the member has already reached it, isn't growing, or
 /// doesn't report its growth.
 pub fn seconds_until_full(member: &Member) -> Option<f64> {
-    let (status, growth) = (
-        member.status.as_ref()?,
-        member.host.as_ref()?.growth_bytes_per_second?,
-    );
+    let status = member.status.as_ref()?;
+    let growth = member.host.as_ref()?.growth_bytes_per_second?;
     let free = member.usage()?.quota_bytes? as f64 - status.db_size_in_use as f64;
     (growth > 0.0 && free > 0.0).then(|| free / growth)
 }

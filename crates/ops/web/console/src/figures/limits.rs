@@ -14,7 +14,8 @@ pub(crate) struct LimitsRequest {}
 
 pub(crate) fn limits(context: &Context<'_>, _: LimitsRequest) -> Result<Value, Error> {
     let own = context.member.shared().limits_report();
-    let (mut rows, mut is_partial) = (own.rows.to_vec(), false);
+    let mut rows = own.rows.to_vec();
+    let mut is_partial = false;
     for peer in context.ask_peers::<Vec<limits::Row>>("limits") {
         match (peer.state, peer.value) {
             (PeerState::Reported, Some(theirs)) => rows.extend(theirs),

@@ -79,7 +79,8 @@ pub(crate) fn space(context: &Context<'_>, request: SpaceRequest) -> Result<Cach
 
 fn respond(context: &Context<'_>, request: &SpaceRequest, open: Option<&[u8]>) -> Value {
     let usage = context.member.usage();
-    let (space, empty) = (usage.space(), Census::default());
+    let space = usage.space();
+    let empty = Census::default();
     let counted = space.census.as_deref();
     let census = counted.unwrap_or(&empty);
     let reads_all = may_read(context, &[], true);
@@ -261,7 +262,8 @@ fn ranked(context: &Context<'_>, keys: &[RankedKey], measure: &str) -> Value {
 
 /// A breakdown of the data file, and advice on making it smaller.
 fn file(context: &Context<'_>, census: &Census) -> (Value, Vec<String>) {
-    let (db, total) = (&context.view.db, census.total());
+    let db = &context.view.db;
+    let total = census.total();
     // The totals come from an earlier scan of the store, while the file sizes are current. Clamp the totals so that the
     // parts add up to the size of the file.
     let live = total.bytes.min(db.size_in_use());

@@ -140,7 +140,8 @@ pub(crate) fn watchers_report(member: &dyn Member) -> Value {
 }
 
 fn respond(context: &Context<'_>, request: &TrafficRequest) -> Value {
-    let (usage, window) = (context.member.usage(), request.window.unwrap_or_default());
+    let usage = context.member.usage();
+    let window = request.window.unwrap_or_default();
     let name = ["traffic-10s", "traffic-1m", "traffic-1h", "traffic-1d"][window as usize];
     let mut members = BTreeMap::new();
     let reports = gather(context, request, name, usage.traffic(window), &mut members);

@@ -139,7 +139,9 @@ pub(crate) fn watch(context: &Context<'_>, request: WatchRequest) -> Result<Json
         .filter(|from| *from > Revision::ZERO)
         .unwrap_or(store.revision() + 1);
     let from = asked.max(store.compact_revision());
-    let (mut listed, mut key_bytes, mut omitted) = (0, 0, BTreeMap::new());
+    let mut listed = 0;
+    let mut key_bytes = 0;
+    let mut omitted = BTreeMap::new();
     let (changes, next) = store.changes(from, Revision::MAX, |key| {
         if !key.starts_with(&prefix) || is_single && key != prefix {
             return false;

@@ -139,7 +139,8 @@ pub(crate) fn search(context: &Context<'_>, request: SearchRequest) -> Result<Js
     check_length("search text", request.query.len(), QUERY_BYTES_MAX)?;
     let query = request.query.to_ascii_lowercase();
     let pattern: Vec<&str> = query.split('*').filter(|piece| !piece.is_empty()).collect();
-    let (mut rows, mut searched) = (Vec::new(), 0);
+    let mut rows = Vec::new();
+    let mut searched = 0;
     let rest = Span::of(&prefix).starting_at(read_cursor(request.cursor)?);
     let next = store.visit(&rest, at, |entry| {
         searched += 1;
@@ -170,7 +171,8 @@ pub(crate) fn search(context: &Context<'_>, request: SearchRequest) -> Result<Js
 /// If `text` contains all of `pieces` in order, returns the offset of the first piece.
 fn find(text: &str, pieces: &[&str]) -> Option<usize> {
     let text = text.to_ascii_lowercase();
-    let (mut first, mut end) = (None, 0);
+    let mut first = None;
+    let mut end = 0;
     for piece in pieces {
         let start = end + text[end..].find(piece)?;
         first.get_or_insert(start);

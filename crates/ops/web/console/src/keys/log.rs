@@ -13,7 +13,8 @@ const ROWS_MAX: usize = 2000;
 const DISORDER: i64 = 10;
 
 pub(crate) fn page(context: &Context<'_>, query: &Query) -> Result<Page, Error> {
-    let (store, mut page) = (Store::new(context), Page::default());
+    let store = Store::new(context);
+    let mut page = Page::default();
     page.masked = [&context.settings.mask_prefixes, &context.settings.mask_fields].map(Vec::clone);
     let row = |change: &Change, difference| Row {
         key: change.key.to_vec(),
@@ -32,14 +33,12 @@ pub(crate) fn page(context: &Context<'_>, query: &Query) -> Result<Page, Error> 
     }
     let millis = |second: i64| (second.max(0) as u64).saturating_mul(1000);
     let cut = |second| context.member.authors().cut(millis(second), store.revision());
-    let (after, up_to) = (
-        query
-            .since
-            .and_then(|since| cut(since.saturating_sub(DISORDER)).or_else(|| cut(since))),
-        query
-            .until
-            .and_then(|until| cut(until.saturating_add(DISORDER)).or_else(|| cut(until))),
-    );
+    let after = query
+        .since
+        .and_then(|since| cut(since.saturating_sub(DISORDER)).or_else(|| cut(since)));
+    let up_to = query
+        .until
+        .and_then(|until| cut(until.saturating_add(DISORDER)).or_else(|| cut(until)));
     let first = after.map_or(Revision::ZERO, |cut| cut.revision + 1);
     let before = match query.before[..] {
         [main, sub] => Rev::new(Revision(main), sub),

@@ -25,7 +25,8 @@ pub(crate) struct KeyRequest {
 
 pub(crate) fn key(context: &Context<'_>, request: KeyRequest) -> Result<Json, Error> {
     let store = Store::new(context);
-    let (key, is_whole) = (&request.key.0, request.all == Some(true));
+    let key = &request.key.0;
+    let is_whole = request.all == Some(true);
     let latest = store.change(key, None)?.filter(Change::is_put);
     let change = store.change(key, request.revision)?;
     let change = change.as_ref();

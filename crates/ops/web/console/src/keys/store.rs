@@ -195,7 +195,8 @@ impl<'a> Store<'a> {
         at: Revision,
         mut found: impl FnMut(&Entry<'_>) -> Result<bool, Error>,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let (mut wants_more, mut next) = (Ok(true), None);
+        let mut wants_more = Ok(true);
+        let mut next = None;
         let mut last = Vec::new();
         for part in self.readable_parts(span) {
             self.reader.visit(&part.start, part.range_end(), at, |key, info| {
@@ -278,7 +279,8 @@ impl<'a> Store<'a> {
         };
         let compacted = self.compact_revision();
         for part in self.readable_parts(span) {
-            let (key, end) = (&part.start, part.range_end());
+            let key = &part.start;
+            let end = part.range_end();
             self.reader
                 .visit_changes(key, end, compacted.max(revs.start.main - 1), &mut add);
             // A compaction keeps the last put of each key.
@@ -320,10 +322,8 @@ impl<'a> Store<'a> {
         let up_to = |at| {
             Some(self.reader.last_change(&change.key, at)?.rev.main).filter(|main| *main > change.revision)
         };
-        let (mut low, mut high) = (
-            change.revision.max(self.compact_revision()),
-            up_to(self.revision())?,
-        );
+        let mut low = change.revision.max(self.compact_revision());
+        let mut high = up_to(self.revision())?;
         while high - low > 1 {
             let middle = Revision(low.0.midpoint(high.0));
             match up_to(middle) {

@@ -59,7 +59,8 @@ fn respond(context: &Context<'_>, period: Period) -> Value {
     copy_from_peers(context.state, context.member, period);
     let survey = surveyed(context, &["members"]);
     let rows = survey["members"].as_array().map_or(&[][..], Vec::as_slice);
-    let (own, copies) = (lock(&context.state.series), lock(&context.state.peer_series));
+    let own = lock(&context.state.series);
+    let copies = lock(&context.state.peer_series);
     let mut all = vec![(context.member.shared().member_id, &*own)];
     all.extend(copies.iter().map(|(id, series)| (*id, series)));
     let axis = Axis::new(period, end_ms(context), all.iter().map(|(_, series)| *series));
@@ -95,7 +96,8 @@ fn respond(context: &Context<'_>, period: Period) -> Value {
 /// The last hour of the whole cluster, for the Overview page.
 pub(super) fn totals(context: &Context<'_>) -> Value {
     copy_from_peers(context.state, context.member, Period::Hour);
-    let (own, copies) = (lock(&context.state.series), lock(&context.state.peer_series));
+    let own = lock(&context.state.series);
+    let copies = lock(&context.state.peer_series);
     let all: Vec<&Series> = copies.values().chain([&*own]).collect();
     let axis = Axis::new(Period::Hour, end_ms(context), all.iter().copied());
     let mut totals = axis.totals(&all);

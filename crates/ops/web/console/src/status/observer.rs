@@ -50,7 +50,8 @@ impl Observer {
     pub const PAUSE: Duration = Duration::from_millis(250);
 
     pub(crate) fn observe(&mut self, state: &State, member: &dyn Member) {
-        let (now, now_ms) = (Observation::of(member), member.now_ms());
+        let now = Observation::of(member);
+        let now_ms = member.now_ms();
         let add: Add<'_> =
             &|kind, severity, text, cause| lock(&state.events).add(now_ms, kind, severity, text, cause);
         let before = self.last.replace(now.clone()).unwrap_or_else(|| {
@@ -83,7 +84,8 @@ impl Observer {
     }
 
     fn elections(&mut self, before: &Observation, now: Observation, add: Add<'_>) {
-        let (leader, term) = (now.name(now.leader), now.term);
+        let leader = now.name(now.leader);
+        let term = now.term;
         if now.leader == MemberId::NONE {
             if before.leader != MemberId::NONE && now.transfer_term != term {
                 add(
@@ -194,7 +196,8 @@ impl Observation {
             return;
         }
         for id in self.info.members.iter().map(|member| member.id) {
-            let (old, new) = (before.connected.get(&id), self.connected.get(&id));
+            let old = before.connected.get(&id);
+            let new = self.connected.get(&id);
             if old.is_some() && old != new {
                 down_since_ms.insert(id, now_ms);
                 add(

@@ -59,7 +59,9 @@ pub(crate) fn report(_: &State, member: &dyn Member) -> Value {
 }
 
 fn own_report(member: &dyn Member) -> Report {
-    let (config, shared, view) = (member.config(), member.shared(), member.view());
+    let config = member.config();
+    let shared = member.shared();
+    let view = member.view();
     let [writes, _] = member.usage().latency(usage_stats::Window::Minute);
     // If the member has separate URLs for HTTP, its advertised URLs serve only gRPC, so they don't lead to the console.
     let url = config
@@ -99,7 +101,8 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
         .alarms
         .iter()
         .filter_map(|alarm| Some((MemberId(alarm.member_id), AlarmType::try_from(alarm.alarm).ok()?)));
-    let (leader, availability) = (shared.raft_status.leader(), shared.availability());
+    let leader = shared.raft_status.leader();
+    let availability = shared.availability();
     let is_cut_off = availability.lacks_journal();
     let cluster = Cluster {
         has_journal: shared.journal.is_some(),
@@ -254,7 +257,8 @@ impl Row<'_> {
 
     /// Converts this row into the description of a member that `doctor`'s checks take as input.
     fn facts(&self, local: &dyn Member, committed: LogIndex) -> doctor::Member {
-        let (id, examined) = (self.info.id, self.current().and(self.examined()));
+        let id = self.info.id;
+        let examined = self.current().and(self.examined());
         let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
         doctor::Member {
             id,
@@ -319,7 +323,8 @@ impl Row<'_> {
         is_cut_off: bool,
         state: &State,
     ) -> Value {
-        let (id, report) = (self.info.id, self.report.value.as_ref());
+        let id = self.info.id;
+        let report = self.report.value.as_ref();
         let metric = |name| self.examined()?.metrics.now(name);
         let round_trip = |own: &Row<'_>| {
             own.quantile_ms(
@@ -425,7 +430,8 @@ fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
     } else {
         ""
     };
-    let (prefix, writer) = (escape(&growth.prefix), writer.unwrap_or_default());
+    let prefix = escape(&growth.prefix);
+    let writer = writer.unwrap_or_default();
     let text =
         format!("Stop the clients that write to {prefix}, and delete unneeded data there{tool}.{writer}");
     Some(json!({

@@ -6,10 +6,8 @@ use serde_json::{Value, json};
 /// `is_available` says whether the member that serves the page can accept writes.
 pub(super) fn describe(cluster: &Cluster, report: &Report, is_available: bool) -> Value {
     let health = report.verdict.health;
-    let (voters, up) = (
-        cluster.voters().count(),
-        cluster.voters().filter(|member| member.is_up()).count(),
-    );
+    let voters = cluster.voters().count();
+    let up = cluster.voters().filter(|member| member.is_up()).count();
     let may_fail = up.saturating_sub(if cluster.has_journal {
         1
     } else {

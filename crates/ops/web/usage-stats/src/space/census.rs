@@ -186,7 +186,8 @@ impl Census {
             self.is_full = true;
             return;
         };
-        let (parent, mut sum) = (Box::<[u8]>::from(parent), Tally::default());
+        let parent = Box::<[u8]>::from(parent);
+        let mut sum = Tally::default();
         self.prefixes.retain(|prefix, tally| {
             let is_below = prefix.starts_with(&parent);
             if is_below {

@@ -85,7 +85,8 @@ impl Scan {
         } else {
             self.census.revision
         })?;
-        let (before, mut is_complete) = (self.spent_units, true);
+        let before = self.spent_units;
+        let mut is_complete = true;
         if before == 0 {
             // Add the cost of cloning the table of prefixes to the scan's first step.
             self.spent_units += self.census.prefixes().len() as i64 / 8;
@@ -105,7 +106,8 @@ impl Scan {
     }
 
     fn add(&mut self, reader: &Reader<'_>, row: RevKey, pair: &[u8]) -> Result<(), Error> {
-        let (rev, bytes) = (row.rev, pair.len() as u64);
+        let rev = row.rev;
+        let bytes = pair.len() as u64;
         self.spent_units += 1 + (bytes / BYTES_PER_UNIT) as i64;
         // Skip rows without a key. A restore that raises the revision writes such a row.
         let Some(record) = Record::decode(pair).filter(|record| !record.key.is_empty()) else {

@@ -349,7 +349,8 @@ pub(super) fn mark(context: &Context) -> Result<(), Failure> {
 }
 
 pub(super) fn accept_loss(backups: &Backups<'_>) -> Result<(), Failure> {
-    let (mut values, mut lines) = (Vec::new(), Vec::new());
+    let mut values = Vec::new();
+    let mut lines = Vec::new();
     for loss in backups.inventory.open_losses() {
         backups.archive.record_loss(loss.accepted())?;
         values.push(json!({"time": format_time(loss.end.time), "revision": loss.end.revision}));

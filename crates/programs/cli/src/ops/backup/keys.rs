@@ -91,7 +91,8 @@ pub(super) fn find(backups: &Backups<'_>, key: &str) -> Result<(), Failure> {
     let (start, end) = key_range(parsed, key)?;
     let since = backup::parse_time(parsed.text("since"), backup::now())
         .map_err(|error| Failure::bad_args(error.to_string()))?;
-    let (only_deleted, mut rows) = (parsed.is("deleted"), Vec::new());
+    let only_deleted = parsed.is("deleted");
+    let mut rows = Vec::new();
     let mut damage = backups.with_restorer(|restorer| {
         restorer.find((&start, &end), since, &mut |time, change| {
             if rows.len() <= CHANGES_MAX && (change.kind == ChangeKind::Delete || !only_deleted) {
@@ -175,7 +176,8 @@ fn change_row(time: i64, change: &Change) -> (Value, Vec<String>) {
 }
 
 pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result<(), Failure> {
-    let (context, parsed) = (backups.context, &backups.context.parsed);
+    let context = backups.context;
+    let parsed = &backups.context.parsed;
     if parsed.is("yes") && !parsed.is("put") {
         return Err(Failure::bad_args("--yes needs --put"));
     }
@@ -216,13 +218,11 @@ pub(super) fn get(backups: &Backups<'_>, runtime: &Runtime, key: &str) -> Result
 /// Fails if `key` has changed in the cluster since the last archived write. `--before-change` only sees archived
 /// changes, so it would silently pick an older change than the user meant.
 fn check_archived(backups: &Backups<'_>, runtime: &Runtime, key: &[u8]) -> Result<(), Failure> {
-    let (context, request) = (
-        backups.context,
-        pb::RangeRequest {
-            key: key.to_vec().into(),
-            ..Default::default()
-        },
-    );
+    let context = backups.context;
+    let request = pb::RangeRequest {
+        key: key.to_vec().into(),
+        ..Default::default()
+    };
     let response = runtime.block_on(async {
         context
             .call(&context.connect().await?, "KV/Range", &request)
@@ -308,8 +308,10 @@ fn put_missing(context: &Context, runtime: &Runtime, kvs: &[KeyValue]) -> Result
         return Err(failed("there was no such key at this revision")
             .with_tip("'mainstay history KEY --deleted' shows the revision for --before"));
     }
-    let (member, writes) = (plan::connect(context, runtime)?, context.parsed.is("yes"));
-    let (mut plan, mut present) = (Plan::default(), BTreeSet::new());
+    let member = plan::connect(context, runtime)?;
+    let writes = context.parsed.is("yes");
+    let mut plan = Plan::default();
+    let mut present = BTreeSet::new();
     let names = Vec::from_iter(kvs.iter().map(|kv| &kv.key[..]));
     member.look_up(&names, |kv| present.extend([kv.key]))?;
     for kv in kvs.iter().filter(|kv| !present.contains(&kv.key)) {

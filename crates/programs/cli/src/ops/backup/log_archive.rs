@@ -116,14 +116,16 @@ pub(super) fn verify(backups: &Backups<'_>, is_whole: bool) -> Result<Vec<(Value
             vec!["log".to_owned(), format_time(to.time), state.to_owned(), problem],
         )
     };
-    let (inventory, mut rows) = (&backups.inventory, Vec::new());
+    let inventory = &backups.inventory;
+    let mut rows = Vec::new();
     for span in inventory
         .spans()
         .iter()
         .rev()
         .take(if is_whole { usize::MAX } else { 1 })
     {
-        let (from, to) = (span.from, span.to);
+        let from = span.from;
+        let to = span.to;
         rows.push(
             match backups.with_restorer(|restorer| restorer.verify(span, is_whole)) {
                 Ok((from, compared)) => row(from, to, "replayed", String::new(), compared),

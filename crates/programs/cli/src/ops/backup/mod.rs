@@ -196,7 +196,8 @@ impl Backups<'_> {
         }
         let stored = location.clusters()?;
         if !stored.contains(&cluster_id) {
-            let (url, others) = (&location.url, former_clusters(&stored));
+            let url = &location.url;
+            let others = former_clusters(&stored);
             return Err(failed(format!(
                 "{url} has no backups of this cluster, {cluster_id:016x}{others}"
             ))

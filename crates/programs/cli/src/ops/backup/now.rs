@@ -55,7 +55,8 @@ const URL_TRIES: usize = 8;
 const SHARED_URL_TRIES: usize = 60;
 
 pub(super) fn now(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
-    let (mut location, encrypt_to) = (location(context)?.0, encrypt_to(context));
+    let mut location = location(context)?.0;
+    let encrypt_to = encrypt_to(context);
     if let Some(limit) = RateLimit::parse(&rate_limit(context))? {
         location = limit.apply(location, Arc::default());
     }
@@ -243,7 +244,8 @@ impl Cluster for Remote<'_> {
     fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
         let client = self.wait(self.connect(&self.source))?;
         let mut stream = self.wait(crate::download::request(&client))?;
-        let (mut progress, mut done) = (Progress::of_bytes("copying", 0), 0u64);
+        let mut progress = Progress::of_bytes("copying", 0);
+        let mut done = 0u64;
         while let Some(chunk) = self.wait(async {
             stream
                 .next()

@@ -59,7 +59,8 @@ pub(super) async fn cluster(
         }
         None => (context.clone(), own, None),
     };
-    let (mut options, mut sweep) = (options(&context), sweep);
+    let mut options = options(&context);
+    let mut sweep = sweep;
     // A member with data ignores --join and --initial-cluster, so one that has founded a cluster by mistake stays alone.
     if let Some(member) = member.as_ref().filter(|_| sweep.is_alone() && silent.is_none()) {
         let others = other_endpoints(&context, member, patience).await;

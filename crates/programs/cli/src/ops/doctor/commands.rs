@@ -30,7 +30,9 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
             None => command.to_owned(),
         };
     };
-    let (parsed, mut variables, mut flags) = (&context.parsed, before.to_owned(), String::new());
+    let parsed = &context.parsed;
+    let mut variables = before.to_owned();
+    let mut flags = String::new();
     let files = &context.security.info;
     for name in CONNECTION_FLAGS {
         // Take the endpoints and TLS files from `context` instead of the flags, because they may have come from the

@@ -188,7 +188,8 @@ async fn read_machine(
     cluster: &mut Cluster,
     facts: &mut Migration,
 ) {
-    let (config, member) = (&local.config, &mut cluster.members[at]);
+    let config = &local.config;
+    let member = &mut cluster.members[at];
     let wal_dir = preflight::wal_dir(config);
     if let Err(error) = rustix::fs::access(&wal_dir, Access::READ_OK) {
         member.obstacle = Some(format!(

@@ -89,7 +89,8 @@ const SCOPES: [(Scope, &str); 5] = [
 ];
 
 pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
-    let (parsed, format) = (&context.parsed, context.printer.format);
+    let parsed = &context.parsed;
+    let format = context.printer.format;
     if ![Format::Simple, Format::Json].contains(&format) {
         return Err(context.printer.unsupported());
     }
@@ -167,7 +168,8 @@ fn ignored(parsed: &Parsed) -> Result<Vec<String>, Failure> {
 }
 
 fn scope(parsed: &Parsed) -> Result<Scope, Failure> {
-    let (preflight, offline) = (parsed.is("preflight"), parsed.given("offline"));
+    let preflight = parsed.is("preflight");
+    let offline = parsed.given("offline");
     let refuse = |text| Err(Failure::bad_args(text));
     match (preflight, offline) {
         (true, true) => refuse("give either --preflight or --offline"),

@@ -275,7 +275,8 @@ fn contradictions(config: &Config, listed: &[(String, Url)]) -> Vec<String> {
 /// Tries to listen on all of the member's TCP addresses, and returns the URLs that fail. The listeners are all open at
 /// the same time, so that we also notice when two flags use the same port.
 fn try_listeners(config: &Config, is_running: bool) -> Vec<(String, String)> {
-    let (mut open, mut failed) = (Vec::new(), Vec::new());
+    let mut open = Vec::new();
+    let mut failed = Vec::new();
     for urls in [
         &config.listen_peer_urls,
         &config.listen_client_urls,
@@ -309,10 +310,8 @@ fn bind(url: &Url) -> io::Result<TcpListener> {
 /// Tests the backup bucket by writing a small object, reading it back and deleting it. A failure to delete is only an
 /// error if the member prunes old backups, since it needs no permission to delete otherwise.
 fn try_bucket(settings: &backup::Settings) -> Result<(), String> {
-    let (target, name) = (
-        &settings.location.target,
-        format!("{TEST_FILE}-{:016x}", fastrand::u64(..)),
-    );
+    let target = &settings.location.target;
+    let name = format!("{TEST_FILE}-{:016x}", fastrand::u64(..));
     let failed =
         |action: &str, error: io::Error| format!("cannot {action} {}/{name}: {error}", settings.location.url);
     target
@@ -422,7 +421,9 @@ fn time_syncs(path: &Path) -> io::Result<Duration> {
     // Preallocate the file where possible, as the member does with WAL segments.
     let _ = rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, total);
     let mut progress = Progress::of_bytes("testing the disk", total);
-    let (start, mut times, mut bytes) = (Instant::now(), Vec::new(), [0; WRITE_BYTES]);
+    let start = Instant::now();
+    let mut times = Vec::new();
+    let mut bytes = [0; WRITE_BYTES];
     while times.len() < WRITES && start.elapsed() < DISK_TEST_MAX {
         fastrand::fill(&mut bytes);
         file.write_all(&bytes)?;

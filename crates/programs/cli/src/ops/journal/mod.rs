@@ -190,7 +190,8 @@ fn create(context: &Context) -> Result<(), Failure> {
     let settings = settings(context)?;
     let mut engine = open_for_founding(&settings)?;
     let outcome = transfer::create(&mut engine, &Operator)?;
-    let (cluster_id, place) = (format!("{:x}", outcome.cluster_id), place(&settings));
+    let cluster_id = format!("{:x}", outcome.cluster_id);
+    let place = place(&settings);
     let text = match outcome.is_new {
         true => format!("Created the journal of cluster {cluster_id} in {place}."),
         false => {
@@ -211,12 +212,14 @@ fn create(context: &Context) -> Result<(), Failure> {
 }
 
 fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<(), Failure> {
-    let (parsed, bump) = (&context.parsed, context.parsed.int("bump-revision"));
+    let parsed = &context.parsed;
+    let bump = context.parsed.int("bump-revision");
     if bump < 0 {
         return Err(Failure::bad_args("--bump-revision can't be negative"));
     }
     let settings = settings(context)?;
-    let (mut engine, place) = (open_for_founding(&settings)?, place(&settings));
+    let mut engine = open_for_founding(&settings)?;
+    let place = place(&settings);
     let cluster = transfer::Cluster {
         runtime,
         timeout: context.timeout(),
@@ -241,7 +244,8 @@ fn import(context: &Context, runtime: &Runtime, file: Option<&str>) -> Result<()
     let (Outcome { cluster_id, is_new }, old_data) =
         plan.run(&mut engine, &|old| Ok(confirm_replacement(old, &place)?))?;
     let old_data = old_data.map(|path| path.display().to_string());
-    let (cluster_id, revision) = (format!("{cluster_id:x}"), plan.revision());
+    let cluster_id = format!("{cluster_id:x}");
+    let revision = plan.revision();
     let text = match is_new {
         true => format!("Imported revision {revision} as cluster {cluster_id} into {place}."),
         false => format!(
@@ -296,7 +300,8 @@ fn export(context: &Context, file: &str) -> Result<(), Failure> {
         true => transfer::Error::MaybeSealed(error.into()),
         false => error,
     })?;
-    let (cluster_id, revision) = (format!("{:x}", exported.cluster_id), exported.revision);
+    let cluster_id = format!("{:x}", exported.cluster_id);
+    let revision = exported.revision;
     let mut text = format!(
         "Saved revision {revision} of cluster {cluster_id} to {file} ({}).",
         bytes(size)
@@ -340,7 +345,8 @@ impl transfer::Output for Output {
 impl From<transfer::Error> for Failure {
     fn from(error: transfer::Error) -> Failure {
         use transfer::Error;
-        let (text, advice) = (error.to_string(), error.advice());
+        let text = error.to_string();
+        let advice = error.advice();
         let cause = match error {
             Error::Status(status) => return status.into(),
             Error::TimedOut { authority, timeout } => {

@@ -13,7 +13,8 @@ use crate::{Failure, table};
 
 pub(super) fn status(context: &Context, settings: &config::Journal) -> Result<(), Failure> {
     let mut engine = Postgres::new(settings)?;
-    let (journal, server) = (engine.describe()?, engine.server_status()?);
+    let journal = engine.describe()?;
+    let server = engine.server_status()?;
     let draw = match context.printer.format {
         Format::Table => |head: &[&str], rows: Vec<Vec<String>>| table::render(head, &rows),
         _ => table::aligned,
@@ -205,7 +206,8 @@ mod tests {
                 opens_gate: true,
             };
             tables.resume(&resume).unwrap();
-            let (journal, server) = (tables.describe().unwrap(), ServerStatus::default());
+            let journal = tables.describe().unwrap();
+            let server = ServerStatus::default();
             assert_eq!(to_json(&journal, &server)["halt"]["reason"], "lost_rows");
             let text = to_text(&journal, &server, table::aligned);
             assert!(

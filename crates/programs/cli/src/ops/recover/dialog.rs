@@ -54,7 +54,8 @@ impl Dialog<'_> {
     }
 
     fn show_replacement(&self, recovery: &Recovery<'_>, plan: &Plan) {
-        let (seen, summary) = (recovery.situation(), recovery.summary(plan));
+        let seen = recovery.situation();
+        let summary = recovery.summary(plan);
         let old = format!("{:x}", plan.cluster_id);
         let others = Vec::from_iter(plan.others.iter().cloned()).join(",");
         if !seen.backup_is_selected {
@@ -201,7 +202,8 @@ impl Dialog<'_> {
 
     /// Prints the commands that carry out the plan, at the end of a dry run.
     pub(super) fn show_how_to_proceed(&self, recovery: &Recovery<'_>, action: &Action) {
-        let (seen, replaces) = (recovery.situation(), matches!(action, Action::Replace(_)));
+        let seen = recovery.situation();
+        let replaces = matches!(action, Action::Replace(_));
         if replaces && seen.local.files == Files::InUse {
             self.show("This member is running, so its files can only be checked, and compared with the backup, once it has stopped.");
             self.show(format!("Stop this member:  {}", self.installation.kind.stop()));

@@ -76,7 +76,8 @@ pub(super) fn list(parsed: &Parsed) -> Result<(), Failure> {
     let file = open_raw(path)?;
     say!("ID       TYPE       ITEMS  OVRFLW");
     say!("======== ========== ====== ======");
-    let (mut id, end) = (0, high_water(&file).map_err(failed)?);
+    let mut id = 0;
+    let end = high_water(&file).map_err(failed)?;
     while id < end {
         let header = file.header(id).map_err(failed)?;
         if is_free(id) {
@@ -110,14 +111,12 @@ pub(super) fn show(parsed: &Parsed) -> Result<(), Failure> {
         separate(at);
         print(&file, *id, format);
     }
-    let (mut id, end) = (
-        0,
-        if is_all {
-            high_water(&file).map_err(failed)?
-        } else {
-            0
-        },
-    );
+    let mut id = 0;
+    let end = if is_all {
+        high_water(&file).map_err(failed)?
+    } else {
+        0
+    };
     while id < end {
         separate(id as usize);
         id += print(&file, id, format);
@@ -190,8 +189,10 @@ fn print_elements(page: &RawPage, format: &str) -> Result<(), Failure> {
 pub(super) fn item(parsed: &Parsed) -> Result<(), Failure> {
     let [path, id, at] = exactly(parsed)?;
     let number = |text: &str| parse_unsigned(text, 10).map_err(failed);
-    let (id, at) = (number(id)?, number(at)?);
-    let (key_only, value_only) = (parsed.is("key-only"), parsed.is("value-only"));
+    let id = number(id)?;
+    let at = number(at)?;
+    let key_only = parsed.is("key-only");
+    let value_only = parsed.is("value-only");
     if key_only && value_only {
         return Err(failed(
             "the --key-only or --value-only flag may be set, but not both",

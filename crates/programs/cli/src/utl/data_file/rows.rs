@@ -110,7 +110,8 @@ fn describe(usage: &[BucketUsage], inner: &[Vec<usize>], at: usize, depth: usize
         0 => "root".into(),
         at => String::from_utf8_lossy(&usage[at].name),
     };
-    let (name, keys) = (json::line(&json!(name)), usage[at].keys);
+    let name = json::line(&json!(name));
+    let keys = usage[at].keys;
     let mut out = format!("{indent}{{\n{indent}    \"name\": {name},\n{indent}    \"keyN\": {keys}");
     if !inner[at].is_empty() {
         let parts: Vec<String> = inner[at]
@@ -138,7 +139,8 @@ struct Sums {
 }
 
 fn sum(usage: &[BucketUsage], prefix: &str) -> (usize, Sums) {
-    let (mut count, mut sums) = (0, Sums::default());
+    let mut count = 0;
+    let mut sums = Sums::default();
     // For each selected bucket, the number of B+tree levels from the root of its top-level bucket down to its own
     // leaves. `None` for buckets that aren't selected.
     let mut levels: Vec<Option<u64>> = vec![None; usage.len()];
@@ -191,8 +193,10 @@ pub(super) fn stats(parsed: &Parsed) -> Result<(), Failure> {
         0 => 0,
         whole => (part as f32 * 100.0 / whole as f32) as u64,
     };
-    let (branches, leaves) = (sums.branches, sums.leaves);
-    let (branch_size, leaf_size) = (size(branches), size(leaves));
+    let branches = sums.branches;
+    let leaves = sums.leaves;
+    let branch_size = size(branches);
+    let leaf_size = size(leaves);
     say!("Aggregate statistics for {count} buckets\n");
     say!("Page count statistics");
     say!("\tNumber of logical branch pages: {}", branches.pages);
@@ -251,7 +255,8 @@ pub(super) fn compact(parsed: &Parsed) -> Result<(), Failure> {
     }
     copied?;
     let length = |path: &str| std::fs::metadata(path).map(|file| file.len());
-    let (before, after) = (length(&args[0])?, length(output)?);
+    let before = length(&args[0])?;
+    let after = length(output)?;
     let gain = before as f64 / after as f64;
     say!("{before} -> {after} bytes (gain={gain:.2}x)");
     Ok(())

@@ -137,7 +137,8 @@ fn on_copy<T>(
     }
     check_exists(source)?;
     let not_copied = |failure: Failure| failure.wrapped(&format!("[{}] copy file failed: ", names.0), "");
-    let (source, output) = (Path::new(source), Path::new(output));
+    let source = Path::new(source);
+    let output = Path::new(output);
     if output.exists() {
         return Err(not_copied(failed(format!(
             "output file {output:?} already exists"
@@ -211,7 +212,8 @@ const ABANDON_HINT: &str = "Please consider executing `etcdutl bbolt surgery fre
 
 fn copy_page(parsed: &Parsed, path: &str) -> Result<(), Failure> {
     require(parsed, &["from-page", "output", "to-page"])?;
-    let (from, to) = (page_number(parsed, "from-page")?, page_number(parsed, "to-page")?);
+    let from = page_number(parsed, "from-page")?;
+    let to = page_number(parsed, "to-page")?;
     if from == to {
         return Err(failed(format!(
             "'--from-page' and '--to-page' have the same value: {from}"
@@ -239,7 +241,8 @@ fn clear_page(parsed: &Parsed, path: &str) -> Result<(), Failure> {
 
 fn clear_elements(parsed: &Parsed, path: &str) -> Result<(), Failure> {
     require(parsed, &["from-index", "output", "pageId", "to-index"])?;
-    let (start, end) = (parsed.int("from-index"), parsed.int("to-index"));
+    let start = parsed.int("from-index");
+    let end = parsed.int("to-index");
     let names = ("clear-page-element", "clear-page-element");
     let id = clear(parsed, path, names, start, end)?;
     say!("All elements in [{start}, {end}) in page {id} were cleared");

@@ -165,10 +165,8 @@ pub mod tests {
         ];
         let batch = Batch::new(ResponseHeader::default(), events);
         let plain = Options::default();
-        let (one, other) = (
-            batch.encoded(Revision(1), plain),
-            batch.encoded(Revision(3), plain),
-        );
+        let one = batch.encoded(Revision(1), plain);
+        let other = batch.encoded(Revision(3), plain);
         assert_eq!(one.as_ptr(), other.as_ptr());
         assert_eq!(revisions(&one), [3, 3, 4]);
         assert_eq!(revisions(&batch.encoded(Revision(4), plain)), [4]);

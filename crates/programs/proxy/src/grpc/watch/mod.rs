@@ -405,7 +405,8 @@ impl Watches {
         let mut watching = self.store.watch(request, &caller).await?;
         // Progress requests have to be repeated, because a member ignores them while the watch is catching up, and
         // because a request may have been lost with the previous watch.
-        let (mut repeat_at, mut pause) = (Some(Instant::now() + RETRY_PAUSE), RETRY_PAUSE);
+        let mut repeat_at = Some(Instant::now() + RETRY_PAUSE);
+        let mut pause = RETRY_PAUSE;
         loop {
             if !group.has_room()
                 && tokio::time::timeout(UNREAD_MAX, self.wait_for_room(group))

@@ -63,7 +63,8 @@ impl HelmHook {
     /// After four minutes, or if `shrink` fails.
     pub fn wait(&self, shrink: &mut dyn FnMut() -> Result<(), String>) -> Result<(), String> {
         let say = |text: &str| drop(writeln!(std::io::stdout(), "{text}"));
-        let (start, mut last) = (Instant::now(), String::new());
+        let start = Instant::now();
+        let mut last = String::new();
         let list: List = (0..self.replicas)
             .map(|at| (self.name(at), self.url(at)))
             .collect();
@@ -315,7 +316,8 @@ mod tests {
             })
             .collect();
         let pod = |(letter, at): (char, u64)| {
-            let (name, id) = (format!("m-{at}"), MemberId(at + 1));
+            let name = format!("m-{at}");
+            let id = MemberId(at + 1);
             let state = match letter {
                 'e' | 'E' => State::Empty(Empty {
                     ticket: id,

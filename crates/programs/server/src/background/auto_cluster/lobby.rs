@@ -141,7 +141,8 @@ impl Lobby<'_> {
                 backups: None,
             }),
         };
-        let (name, url) = (config.name.clone(), self.settings.url.clone());
+        let name = config.name.clone();
+        let url = self.settings.url.clone();
         let waiting = Arc::new(Waiting {
             newcomer: Mutex::new(Newcomer::new(name, url, own)),
             since: Instant::now(),
@@ -165,7 +166,8 @@ impl Lobby<'_> {
     /// Runs rounds until the member may start.
     fn wait(&self, waiting: &Waiting, config: &member::Config) -> Result<Start, StartError> {
         let chores = member::Chores::default();
-        let (mut list, mut reasons) = (ListWatcher::new(self.settings), Reasons::new());
+        let mut list = ListWatcher::new(self.settings);
+        let mut reasons = Reasons::new();
         let newcomer = || lock(&waiting.newcomer);
         let data_file = self.lock_data_file(config)?;
         loop {
@@ -187,7 +189,8 @@ impl Lobby<'_> {
             wire::ask_all(self.dialer, &round.peers, &round.report, &|name, answer| {
                 newcomer().handle_answer(round.number, name, answer)
             });
-            let (mut action, mut pause) = (newcomer().end_round(waiting.since.elapsed()), PAUSE);
+            let mut action = newcomer().end_round(waiting.since.elapsed());
+            let mut pause = PAUSE;
             if let (Action::CheckBackups, Some(backups)) = (&action, self.backups) {
                 let found = match backups.location.clusters() {
                     Ok(clusters) if clusters.is_empty() => Backups::Absent,

@@ -148,7 +148,8 @@ impl Running {
 
     fn run(&self, parts: &Parts, mut first_look: Option<Sender<()>>) {
         let log = &parts.log;
-        let (mut watcher, mut reasons) = (ListWatcher::new(&self.settings), Reasons::new());
+        let mut watcher = ListWatcher::new(&self.settings);
+        let mut reasons = Reasons::new();
         let mut stored = Record::read(&*self.disk, &self.data_dir);
         let mut record = stored.clone();
         while !self.shared.raft_status.is_stopped() {
@@ -230,9 +231,11 @@ impl Running {
     }
 
     fn report(&self) -> Report {
-        let (shared, raft) = (&self.shared, &self.shared.raft_status);
+        let shared = &self.shared;
+        let raft = &self.shared.raft_status;
         // Read these two first. The membership that we read afterwards is then at least as new as they promise.
-        let (is_ready, applied) = (shared.is_ready(), shared.applied());
+        let is_ready = shared.is_ready();
+        let applied = shared.applied();
         let info = shared.cluster_info();
         let members = info.members.iter().map(|member| auto_cluster::Member {
             id: member.id,
@@ -258,7 +261,8 @@ impl Running {
             }
             leader => is_present(leader),
         };
-        let (fence, view) = (self.fencing.current(), self.views.load());
+        let fence = self.fencing.current();
+        let view = self.views.load();
         let latest = lock(&self.latest);
         Report {
             name: self.name.clone(),

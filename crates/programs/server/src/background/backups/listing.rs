@@ -71,7 +71,8 @@ pub(super) fn publish(status: &Mutex<Status>, inventory: &Inventory) {
         revision: point.revision,
     };
     let catalog = &inventory.catalog;
-    let (spans, gaps) = (inventory.spans(), inventory.gaps());
+    let spans = inventory.spans();
+    let gaps = inventory.gaps();
     let spans = newest(&spans).map(|span| BackupSpan {
         from: point(span.from),
         to: point(span.to),

@@ -171,7 +171,8 @@ impl Driver {
         let options = ArchiverOptions::of(&self.common.settings, self.common.source.shared.cluster_id);
         let mut archiver = Archiver::new(options, self.now());
         loop {
-            let (mut input, mut report) = (None, None);
+            let mut input = None;
+            let mut report = None;
             match inbox.recv_timeout(TICK) {
                 Ok(Message::Quit) => return,
                 Ok(Message::Stop(reply)) => (input, self.stop_reply) = (Some(Input::Stop), Some(reply)),

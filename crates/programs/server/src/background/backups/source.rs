@@ -71,7 +71,9 @@ impl Source {
     }
 
     pub(super) fn observe(&self) -> Observation {
-        let (shared, view, info) = (&self.shared, self.views.load(), self.shared.cluster_info());
+        let shared = &self.shared;
+        let view = self.views.load();
+        let info = self.shared.cluster_info();
         let others = info
             .members
             .iter()

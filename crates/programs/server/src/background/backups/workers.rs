@@ -157,7 +157,8 @@ impl Supervisor {
         if common.settings.location.is_bucket() {
             HOOK.call_once(set_hook);
         }
-        let (url, messages) = (common.settings.location.url.clone(), common.messages.clone());
+        let url = common.settings.location.url.clone();
+        let messages = common.messages.clone();
         Supervisor::with_work(
             lane,
             url,
@@ -304,7 +305,8 @@ impl Supervisor {
             messages: self.messages.clone(),
             vitals: Arc::default(),
         };
-        let (vitals, work) = (task.vitals.clone(), self.work.clone());
+        let vitals = task.vitals.clone();
+        let work = self.work.clone();
         let name = match self.lane {
             Lane::Log => "backup-log",
             Lane::Backup => "backup",
@@ -338,7 +340,8 @@ impl Task {
         }
         TASK.set(Some(self.clone()));
         let Common { settings, source, .. } = common;
-        let (mut archive, mut wal) = (None, source.wal());
+        let mut archive = None;
+        let mut wal = source.wal();
         let mut has_suspect = true;
         let mut must_record_target = self.lane == Lane::Backup;
         let mut carry_out = |action| {
@@ -500,7 +503,8 @@ mod tests {
     fn a_worker_without_progress_is_reported_and_replaced() {
         // The test plays the part of each worker thread, so a worker appears to hang until the test reports a result
         // for it.
-        let ((messages, inbox), (started, workers)) = (mpsc::channel(), mpsc::channel());
+        let (messages, inbox) = mpsc::channel();
+        let (started, workers) = mpsc::channel();
         let work: Work = Arc::new(move |task, jobs| drop(started.send((task, jobs))));
         let mut supervisor = Supervisor::with_work(Lane::Log, "file:///nfs".to_owned(), messages, work);
         let finish = |task: &Task| {

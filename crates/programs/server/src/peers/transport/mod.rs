@@ -124,7 +124,9 @@ pub fn accept_peers(listener: Listener, log: Log) -> TransportTask {
     Box::new(move |server| {
         Box::pin(async move {
             listener::accept_all(&log, listener, |incoming, acceptor| {
-                let (server, tls, log) = (server.clone(), acceptor.tls.clone(), log.clone());
+                let server = server.clone();
+                let tls = acceptor.tls.clone();
+                let log = log.clone();
                 spawn_local(async move {
                     let Ok(plain) = incoming.register() else { return };
                     let address = plain.addresses().map(|(_, remote)| remote);
@@ -194,7 +196,8 @@ impl RaftHandler for Peers {
         } = &self.options;
         let accepted = member::peer::accept_snapshot(disk, &received, &message, config, views);
         if let Err(member::Error::ForeignSnapshot) = accepted {
-            let (from, term) = (message.from, message.term);
+            let from = message.from;
+            let term = message.term;
             self.tell(ToRaft::ForeignSnapshot { from, term });
         }
         accepted.map_err(|error| error.to_string())?;

@@ -46,7 +46,8 @@ pub fn task(peers: Arc<Peers>) -> TransportTask {
                     driver.peer_kinds.refresh(shared, transport);
                 }
                 peers.protect_quota(&driver);
-                let (term, leader) = (shared.raft_status.term(), shared.raft_status.leader());
+                let term = shared.raft_status.term();
+                let leader = shared.raft_status.leader();
                 let cluster_info = shared.cluster_info();
                 let members: Vec<MemberId> = cluster_info.members.iter().map(|member| member.id).collect();
                 let leads = leader == shared.member_id;
@@ -86,7 +87,8 @@ fn warn_leader(driver: &Arc<Driver>, peers: &Peers, leader: MemberId) {
         return;
     };
     for url in transport.urls_of(leader) {
-        let (driver, fencing) = (Arc::downgrade(driver), peers.options.fencing.clone());
+        let driver = Arc::downgrade(driver);
+        let fencing = peers.options.fencing.clone();
         let to = peers.options.shared.member_id;
         transport.call(url, version_call(&fencing), move |response| {
             let is_unaware =
@@ -122,7 +124,8 @@ fn request_versions(driver: &Arc<Driver>, peers: &Peers) {
         missing: others.len(),
     }));
     for (id, urls) in others {
-        let (round, driver) = (round.clone(), Arc::downgrade(driver));
+        let round = round.clone();
+        let driver = Arc::downgrade(driver);
         let driver_of_round = driver.clone();
         let done = move |version: Option<Version>| {
             let mut round = lock(&round);

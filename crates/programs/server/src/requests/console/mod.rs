@@ -34,9 +34,11 @@ pub fn start_observer(common: &Arc<Common>) -> std::io::Result<()> {
     if common.config.console.mode == config::ConsoleMode::Off {
         return Ok(());
     }
-    let (common, mut observer) = (Arc::downgrade(common), Observer::default());
+    let common = Arc::downgrade(common);
+    let mut observer = Observer::default();
     let started = thread::Builder::new().name("observer".to_owned()).spawn(move || {
-        let (mut copied_at, mut round) = (Instant::now(), 0);
+        let mut copied_at = Instant::now();
+        let mut round = 0;
         while let Some(common) = common.upgrade() {
             if copied_at.elapsed() >= COPY_INTERVAL {
                 copy_series(&common, round);

@@ -104,7 +104,8 @@ impl Front {
         if result.as_ref().map_or(0, Bytes::len) < LARGE_BYTES_MIN {
             return inspect(&self.common, result);
         }
-        let (common, result) = (self.common.clone(), result.clone());
+        let common = self.common.clone();
+        let result = result.clone();
         let job = move || inspect(&common, &result);
         self.common.driver.front_job(JobKind::LargeRead, job);
     }

@@ -194,7 +194,8 @@ pub struct Front {
 impl Front {
     pub fn new(common: Arc<Common>, mut frontend: Frontend, mailbox: Arc<Mailbox>) -> Rc<Front> {
         frontend.attribute_requests();
-        let (fronts, slow_after) = (common.shared.fronts, common.config.warning_apply_duration);
+        let fronts = common.shared.fronts;
+        let slow_after = common.config.warning_apply_duration;
         let timeline = common.driver.timeline().cloned();
         Rc::new(Front {
             recorder: timeline

@@ -114,7 +114,8 @@ impl Front {
 
     /// Delivers all queued messages to the frontend. Returns the time at which the frontend next needs a tick.
     fn round(&self, messages: &mut Vec<FromMember>) -> Option<Instant> {
-        let (mut raft, mut apply) = (Vec::new(), Vec::new());
+        let mut raft = Vec::new();
+        let mut apply = Vec::new();
         let mut frontend = self.frontend.borrow_mut();
         self.mailbox.take(messages);
         let now = self.now();
@@ -144,7 +145,8 @@ impl Front {
                     outline,
                     pieces,
                 } => {
-                    let (omitted, result) = (pieces.total_bytes() - outline.len(), Ok(outline));
+                    let omitted = pieces.total_bytes() - outline.len();
+                    let result = Ok(outline);
                     if let Some(waiting) =
                         self.end_call(token, &result, omitted, Ending::Read, now, self.now())
                     {

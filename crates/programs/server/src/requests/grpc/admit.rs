@@ -179,8 +179,10 @@ mod tests {
             remote: None,
             bearer: Bearer::default(),
         };
-        let (clear, tls) = (policy(true, true, false), policy(true, true, true));
-        let (grpc_alone, http_alone) = (policy(true, false, true), policy(false, true, false));
+        let clear = policy(true, true, false);
+        let tls = policy(true, true, true);
+        let grpc_alone = policy(true, false, true);
+        let http_alone = policy(false, true, false);
         const GRPC: &str = "application/grpc+proto";
         for (policy, path, content_type, is_http) in [
             (&clear, "/etcdserverpb.KV/Range", GRPC, false),

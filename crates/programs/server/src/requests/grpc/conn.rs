@@ -34,8 +34,10 @@ where
     };
     let mut buffers = memory.reserve(Purpose::Connections, 0);
     let mut task = Task::new(socket, Calls::new(front.clone(), policy, memory), settings);
-    let (mut stopped, mut closed) = (pin!(front.stopped()), pin!(front.closed()));
-    let (mut is_stopping, mut lingering) = (false, None);
+    let mut stopped = pin!(front.stopped());
+    let mut closed = pin!(front.closed());
+    let mut is_stopping = false;
+    let mut lingering = None;
     // Poll both once to register our waker, so that this task is woken at each step of a stop.
     let _ = poll_fn(|cx| Poll::Ready([stopped.as_mut().poll(cx), closed.as_mut().poll(cx)])).await;
     let mut poll_turn = |cx: &mut Context<'_>| {

@@ -28,7 +28,8 @@ pub async fn exchange(
     let Some(mut request) = http_request(head, Inbound::Http2(stream.clone())) else {
         return stream.reset(Reason::Protocol);
     };
-    let (method, memory) = (request.method().clone(), connection.memory.clone());
+    let method = request.method().clone();
+    let memory = connection.memory.clone();
     // Refusing a stream invites the client to retry, which is only safe for requests without side effects. Those are
     // GET requests and `/metrics`, which accepts any method.
     let may_refuse = method == Method::GET || request.uri().path().contains("/metrics");

@@ -138,10 +138,8 @@ mod tests {
                 sender.try_send(None).unwrap();
             }
             drop(sender);
-            let (mut body, mut cx) = (
-                Body::pieces(receiver),
-                Context::from_waker(std::task::Waker::noop()),
-            );
+            let mut body = Body::pieces(receiver);
+            let mut cx = Context::from_waker(std::task::Waker::noop());
             let mut next = || Pin::new(&mut body).poll_frame(&mut cx);
             assert!(matches!(next(), Poll::Ready(Some(Ok(_)))));
             let ending = next().map(|frame| frame.map(|frame| frame.is_ok()));

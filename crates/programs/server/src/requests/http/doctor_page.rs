@@ -61,7 +61,8 @@ pub async fn call(
         let is_root = matches!(access, Ok(Access::Root));
         (access, is_root.then(|| space(&local.common)).flatten())
     });
-    let (common, mut page) = (&front.common, json!({}));
+    let common = &front.common;
+    let mut page = json!({});
     let (access, space) = match checked.await {
         Some((Ok(access), space)) => (access, space),
         Some((Err(error), _)) => {
@@ -163,7 +164,8 @@ fn refresh(common: &Arc<Common>, age_max: Duration) -> bool {
 }
 
 fn examine(common: &Common) -> Examination {
-    let (host, shared) = (host(common), &common.shared);
+    let host = host(common);
+    let shared = &common.shared;
     let facts = facts(common, Some(host.clone()));
     let readings = common
         .metrics
@@ -325,7 +327,8 @@ mod tests {
 
     #[test]
     fn the_window_begins_between_one_and_ten_minutes_ago() {
-        let (start, mut readings) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut readings = Vec::new();
         for (second, before) in [
             (1, 1),
             (30, 1),

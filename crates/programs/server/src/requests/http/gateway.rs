@@ -139,7 +139,8 @@ fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Co
     };
     // Limit the token to the length that gRPC allows. HTTP/1.1 permits far longer headers, and a stream checks its
     // token for every request.
-    let (token, authorization) = (header("grpc-metadata-token"), header("authorization"));
+    let token = header("grpc-metadata-token");
+    let authorization = header("authorization");
     if token
         .or(authorization)
         .is_some_and(|token| token.len() > listener::connection::HEADERS_MAX as usize)
@@ -497,7 +498,8 @@ impl Lines {
 
     fn part(&mut self, polled: StreamPoll) -> Option<Part> {
         let route = self.exchange.route;
-        let (mut out, mut failure) = (String::new(), None);
+        let mut out = String::new();
+        let mut failure = None;
         for frame in polled.frames {
             self.exchange.front.metrics().sent(route, frame.len());
             match protojson::response(route, frame.parts.concat().into()) {
@@ -587,7 +589,9 @@ mod tests {
     /// The expected responses come from real etcd binaries of each release line.
     #[test]
     fn requests_without_a_call_get_the_response_of_their_release_line() {
-        let (get, put, post) = (http::Method::GET, http::Method::PUT, http::Method::POST);
+        let get = http::Method::GET;
+        let put = http::Method::PUT;
+        let post = http::Method::POST;
         for (path, verb, old, new) in [
             ("", &post, 404, 404),
             ("nope", &post, 404, 404),

@@ -212,7 +212,8 @@ pub async fn checks(front: &Rc<Front>, request: &Request<Inbound>) -> Option<Res
     if request.method() != http::Method::GET {
         return Some(method_not_allowed());
     }
-    let (mut report, mut failed) = (String::new(), false);
+    let mut report = String::new();
+    let mut failed = false;
     for check in chosen {
         let outcome = check.run(front).await;
         front.common.metrics.checked(kind, check.name(), outcome.is_ok());

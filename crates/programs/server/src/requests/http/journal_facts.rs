@@ -17,10 +17,12 @@ const DATABASE_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// Returns `None` in Raft mode. This may block for [`DATABASE_WAIT_MAX`].
 pub fn collect(common: &Common) -> Option<Journal> {
-    let (shared, settings) = (&common.shared, common.config.journal.as_ref()?);
+    let shared = &common.shared;
+    let settings = common.config.journal.as_ref()?;
     let state = shared.journal.as_ref()?;
     let database = database(common, settings);
-    let (status, data_dir) = (state.status(), &common.config.data_dir);
+    let status = state.status();
+    let data_dir = &common.config.data_dir;
     let members = status.members.iter().map(|row| JournalMember {
         id: row.id,
         name: row.profile.name.clone(),
@@ -34,7 +36,8 @@ pub fn collect(common: &Common) -> Option<Journal> {
         row.id == shared.member_id && row.has_lost_rows && Some(row.applied) == most.map(|most| most.applied)
     });
     let own = own.filter(|_| common.views.load().db.damage().is_none());
-    let (best, url) = (own.or(most), own.and_then(|own| own.profile.client_urls.first()));
+    let best = own.or(most);
+    let url = own.and_then(|own| own.profile.client_urls.first());
     Some(Journal {
         url: settings.shown_url(),
         schema: settings.schema.clone(),
@@ -73,7 +76,8 @@ fn database(common: &Common, settings: &config::Journal) -> Option<Database> {
     if at.is_some_and(|at| at.elapsed() < age_max) {
         return known.flatten();
     }
-    let (settings, (reply, answer)) = (settings.clone(), mpsc::channel());
+    let settings = settings.clone();
+    let (reply, answer) = mpsc::channel();
     findings
         .database_query
         .start("journal-status", &findings.database, move || {
@@ -90,7 +94,8 @@ fn database(common: &Common, settings: &config::Journal) -> Option<Database> {
 
 fn query(settings: &config::Journal) -> Option<Database> {
     let mut engine = journal::Postgres::new(settings).ok()?;
-    let (server, journal) = (engine.server_status().ok()?, engine.describe().ok()?);
+    let server = engine.server_status().ok()?;
+    let journal = engine.describe().ok()?;
     Some(Database {
         host: server.host,
         version: server.version,

@@ -121,8 +121,10 @@ fn write_limits(text: &mut Text, shared: &member::Shared, with_names: bool) {
 
 #[rustfmt::skip]
 fn write_member_state(text: &mut Text, common: &Common) {
-    let (shared, fronts) = (&common.shared, &common.shared.front_counters);
-    let (raft_status, counters) = (&shared.raft_status, &shared.counters);
+    let shared = &common.shared;
+    let fronts = &common.shared.front_counters;
+    let raft_status = &shared.raft_status;
+    let counters = &shared.counters;
     let leader = raft_status.leader();
     // The default quota is 2 GiB. A negative number disables the quota.
     let quota = match common.config.quota_backend_bytes {
@@ -175,7 +177,8 @@ fn write_member_state(text: &mut Text, common: &Common) {
 #[rustfmt::skip]
 fn write_journal(text: &mut Text, common: &Common) {
     let Some(journal) = &common.shared.journal else { return };
-    let (status, counters) = (journal.status(), &journal.counters);
+    let status = journal.status();
+    let counters = &journal.counters;
     let is_connected = !common.shared.availability().lacks_journal() && status.write_problem.is_none();
     text.gauge("mainstay_journal_connected", "Whether the journal has confirmed a round in the last three seconds, and accepts writes.", u8::from(is_connected));
     text.gauge("mainstay_journal_halted", "Whether the journal is halted.", u8::from(status.halt.is_some()));
@@ -189,7 +192,8 @@ fn write_journal(text: &mut Text, common: &Common) {
 }
 
 fn write_members(text: &mut Text, common: &Common) {
-    let (shared, cluster_info) = (&common.shared, common.shared.cluster_info());
+    let shared = &common.shared;
+    let cluster_info = common.shared.cluster_info();
     let id = format!("{:x}", shared.member_id);
     one(
         text,
@@ -227,7 +231,8 @@ fn write_members(text: &mut Text, common: &Common) {
 #[rustfmt::skip]
 fn write_store(text: &mut Text, common: &Common) {
     let view = common.views.load();
-    let (stages, fronts) = (&common.shared.counters, &common.shared.front_counters);
+    let stages = &common.shared.counters;
+    let fronts = &common.shared.front_counters;
     let auth_revision = state_machine::Shared::of(&view).map_or(1, |shared| shared.auth.revision());
     let ranges = stages.ranges.get() + sum(fronts, |front| &front.ranges);
     let txns = stages.txns.get() + sum(fronts, |front| &front.txns);
@@ -419,7 +424,8 @@ fn write_requests(text: &mut Text, metrics: &Metrics) {
 
 #[rustfmt::skip]
 fn write_stages(text: &mut Text, metrics: &Metrics) {
-    let (stages, disk) = (&metrics.stages, &metrics.disk);
+    let stages = &metrics.stages;
+    let disk = &metrics.disk;
     disk.wal_fsync.write(text, "etcd_disk_wal_fsync_duration_seconds", "How long WAL syncs took.");
     disk.wal_write.write(text, "etcd_disk_wal_write_duration_seconds", "How long WAL writes took.");
     disk.snap_fsync.write(text, "etcd_snap_fsync_duration_seconds", "How long syncs of snapshot files took.");

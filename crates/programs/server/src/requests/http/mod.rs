@@ -121,7 +121,9 @@ where
     let handler = {
         let front = front.clone();
         service_fn(move |mut request: Request<Incoming>| {
-            let (front, routes, memory) = (front.clone(), routes.clone(), memory.clone());
+            let front = front.clone();
+            let routes = routes.clone();
+            let memory = memory.clone();
             async move {
                 let _headers = memory.reserve(Purpose::Requests, request.headers().len() * HEADER_BYTES);
                 request

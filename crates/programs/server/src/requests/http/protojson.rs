@@ -141,7 +141,8 @@ pub fn response(route: Route, message: Bytes) -> Result<String, Status> {
 
 /// Converts an error to JSON. 3.5 uses grpc-gateway v1, which includes the message twice.
 pub fn error(status: &Status, line: ReleaseLine) -> String {
-    let (code, message) = (status.code.number(), &status.message);
+    let code = status.code.number();
+    let message = &status.message;
     let json = match line {
         ReleaseLine::V3_5 => json!({"code": code, "error": message, "message": message}),
         ReleaseLine::V3_6 | ReleaseLine::V3_7 => json!({"code": code, "message": message}),
@@ -151,7 +152,8 @@ pub fn error(status: &Status, line: ReleaseLine) -> String {
 
 /// Converts the error at the end of a stream to JSON.
 pub fn stream_error(status: &Status, line: ReleaseLine) -> String {
-    let (code, message) = (status.code.number(), &status.message);
+    let code = status.code.number();
+    let message = &status.message;
     let error = match line {
         ReleaseLine::V3_5 => {
             let http = http_status(status.code);

@@ -38,7 +38,8 @@ pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
     }
     let common = common.clone();
     let run = move || {
-        let (shared, until) = (&common.shared, Instant::now() + PATIENCE);
+        let shared = &common.shared;
+        let until = Instant::now() + PATIENCE;
         let is_lagging = || request.index > Some(shared.durable()) || shared.raft_status.a_disk_is_full();
         let answer = match TURN.try_lock() {
             Ok(mut comparison) => {
@@ -90,11 +91,9 @@ impl Comparison {
 }
 
 fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Witness, Obstacle> {
-    let (shared, info, rows) = (
-        &common.shared,
-        common.shared.cluster_info(),
-        common.views.load().db.clone(),
-    );
+    let shared = &common.shared;
+    let info = common.shared.cluster_info();
+    let rows = common.views.load().db.clone();
     let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
     if request.cluster_id != shared.cluster_id || info.removed.contains(&request.member_id) {
         return Err(Obstacle::Lasting(
@@ -124,7 +123,8 @@ fn send_copy(common: &Common, request: &Request, db: bbolt::Snapshot) -> Result<
     }
     let (index, term) = mvcc::schema::consistent_index(&db).map_err(recovery::Error::from)?;
     // No leader has term 1, so a member that has started in the meantime ignores the message.
-    let (from, to) = (common.shared.member_id, request.member_id);
+    let from = common.shared.member_id;
+    let to = request.member_id;
     let mut message = raft::Message::new(raft::MessageKind::Snapshot, to, from, Term(1));
     message.snapshot = Some(raft::Snapshot {
         index,

@@ -52,7 +52,8 @@ fn memory(process: &Process) -> Value {
 fn raft(front: &Front) -> Value {
     let shared = &front.common.shared;
     let raft_status = &shared.raft_status;
-    let (id, leader) = (format!("{:x}", shared.member_id), raft_status.leader());
+    let id = format!("{:x}", shared.member_id);
+    let leader = raft_status.leader();
     let leads = leader == shared.member_id;
     let applied = shared.applied();
     let mut progress = serde_json::Map::new();

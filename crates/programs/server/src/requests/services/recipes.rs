@@ -200,13 +200,15 @@ impl Runner {
         if is_cancelled || step.end.is_some() {
             self.context = self.cleanup_context();
         }
-        let (front, context) = (self.front.clone(), self.context.clone());
+        let front = self.front.clone();
+        let context = self.context.clone();
         match step.next {
             Next::Request(request) => {
                 self.token = Rc::default();
                 let token = self.token.clone();
                 let response = async move {
-                    let (method, message) = (request.method, request.message);
+                    let method = request.method;
+                    let message = request.message;
                     Input::Response(call::unary_with_token(&front, method, message, context, &token).await)
                 };
                 self.wait = Wait::Input(Box::pin(response));

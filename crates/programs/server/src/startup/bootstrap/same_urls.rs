@@ -76,11 +76,13 @@ pub fn same_urls(
     if one.len() != other.len() {
         return Err(format!("len({}) != len({})", quote_all(one), quote_all(other)));
     }
-    let (one, other) = (parse(one)?, parse(other)?);
+    let one = parse(one)?;
+    let other = parse(other)?;
     if endpoints(&one) == endpoints(&other) {
         return Ok(());
     }
-    let (one, other) = (resolve(&one, resolver, log)?, resolve(&other, resolver, log)?);
+    let one = resolve(&one, resolver, log)?;
+    let other = resolve(&other, resolver, log)?;
     match one.iter().zip(&other).find(|(a, b)| a != b) {
         None => Ok(()),
         Some((a, b)) => Err(format!(

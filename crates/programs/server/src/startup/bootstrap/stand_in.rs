@@ -76,7 +76,8 @@ impl StandIn {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let (log, (stop, stopped)) = (log.clone(), oneshot::channel());
+        let log = log.clone();
+        let (stop, stopped) = oneshot::channel();
         let thread = thread::Builder::new().name("stand-in".into()).spawn(move || {
             LocalSet::new().block_on(&runtime, async {
                 for listener in listeners {
@@ -125,7 +126,10 @@ async fn accept(listener: Listener, waiter: Arc<dyn Waiter>, log: Log) {
         let Ok(permit) = room.clone().try_acquire_owned() else {
             return;
         };
-        let (waiter, log, kind, tls) = (waiter.clone(), log.clone(), acceptor.kind, acceptor.tls.clone());
+        let waiter = waiter.clone();
+        let log = log.clone();
+        let kind = acceptor.kind;
+        let tls = acceptor.tls.clone();
         spawn_local(tokio::time::timeout(CONNECTION_MAX, async move {
             let _permit = permit;
             let mut socket = handshake::admit(&log, incoming.register().ok()?, tls.as_deref()).await?;

@@ -153,7 +153,8 @@ impl<'a, S: Service> Joining<'a, S> {
     }
 
     fn add(&self, registry: &mut Registry, entry: Entry) {
-        let (key, value) = (entry.key.clone(), entry.value.clone());
+        let key = entry.key.clone();
+        let value = entry.value.clone();
         let line = match registry.add(entry) {
             Ok(()) => self.line(Level::Info, "found peer from discovery service"),
             Err(error) => self.line(Level::Warn, error),

@@ -27,7 +27,8 @@ impl Dns<'_> {
     pub fn nodes(&self, config: &Config, log: &Log) -> Result<Vec<String>, String> {
         let urls = config.initial_advertise_peer_urls.iter();
         let urls: Vec<String> = urls.map(Url::to_string).collect();
-        let (mut nodes, mut errors) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut errors = Vec::new();
         for scheme in ["https", "http"] {
             let service = srv::service("etcd-server", &config.discovery_srv_name, scheme);
             let found = self.nodes_of(scheme, &service, config);
@@ -77,7 +78,9 @@ impl Dns<'_> {
         }
         let failed = |error| format!("error querying DNS SRV records for _{service} {error}");
         let records = (self.lookup)(service).map_err(failed)?;
-        let (mut nodes, mut unnamed, mut failure) = (Vec::new(), 0, None);
+        let mut nodes = Vec::new();
+        let mut unnamed = 0;
+        let mut failure = None;
         for record in &records {
             let address = match (self.resolve)(&record.address()) {
                 Ok(address) => address,

@@ -98,7 +98,8 @@ impl SelfJoin<'_> {
             .emit();
         let mut session = Session::new(self.given, endpoints.clone(), self.log)?;
         let once = Once::new(self.log);
-        let (mut replaces, mut stand_in) = (self.given.join.replaces.clone(), None);
+        let mut replaces = self.given.join.replaces.clone();
+        let mut stand_in = None;
         loop {
             let step = session.observe(None).and_then(|cluster| {
                 // `own_urls` needs the listeners for itself.
@@ -132,7 +133,8 @@ impl SelfJoin<'_> {
     /// cluster by accident.
     fn resume(&self, config: &mut Config) -> Result<(), StartError> {
         let mut session = Session::new(self.given, self.given.join.endpoints.clone(), self.log)?;
-        let (start, once) = (Instant::now(), Once::new(self.log));
+        let start = Instant::now();
+        let once = Once::new(self.log);
         while start.elapsed() < VERSION_PATIENCE {
             match session
                 .observe(None)

@@ -34,7 +34,9 @@ pub fn start_auto_promotion(config: &Config, shared: &Arc<Shared>, log: &Log) ->
     if !config.join.auto_promote {
         return Ok(());
     }
-    let (config, shared, log) = (config.clone(), shared.clone(), log.clone());
+    let config = config.clone();
+    let shared = shared.clone();
+    let log = log.clone();
     let run = move || {
         // Wait until the member is ready, because only then is its member list up to date. A ready member has applied
         // an entry that this process proposed, and therefore all earlier entries too.

@@ -14,8 +14,8 @@ const DISORDER: i64 = 10;
 
 pub(crate) fn page(context: &Context<'_>, query: &Query) -> Result<Page, Error> {
     let store = Store::new(context);
-    let mut page = Page::default();
-    page.masked = [&context.settings.mask_prefixes, &context.settings.mask_fields].map(Vec::clone);
+    let masked = [&context.settings.mask_prefixes, &context.settings.mask_fields].map(Vec::clone);
+    let mut page = Page { masked, ..Page::default() };
     let row = |change: &Change, difference| Row {
         key: change.key.to_vec(),
         revision: Some(change.revision.0),

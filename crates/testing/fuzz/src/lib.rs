@@ -5,7 +5,7 @@
 //! `input` to turn them into nearly valid messages and files.
 //!
 //! `node` runs a member in memory, and `sample` provides small data directories for it. Both are shared with the test
-//! that starts members on damaged directories. The results are in docs/contributing/verification.md.
+//! that starts members on damaged directories. See docs/contributing/testing.md.
 
 #![allow(clippy::unwrap_used)] // A panic is the way in which a target reports a finding.
 

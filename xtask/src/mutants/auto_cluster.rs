@@ -47,7 +47,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "believe a forced member that says that we were removed",
-        "crates/ops/cluster/fence/src/history.rs",
+        "crates/ops/cluster/fence/src/position.rs",
         "Some(Difference::Forced)",
         "None",
         "sim/lib auto_cluster::",

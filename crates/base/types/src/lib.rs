@@ -18,8 +18,8 @@
 //! assert_eq!(format!("{:x}", MemberId(255)), "ff");
 //! ```
 //!
-//! [`MemberId`] and [`LeaseId`] do not implement `Display`, because etcd prints them in hexadecimal in some places and
-//! in decimal in others. Write `{id:x}` or `id.0` to choose.
+//! [`ClusterId`], [`MemberId`] and [`LeaseId`] do not implement `Display`, because etcd prints them in hexadecimal in
+//! some places and in decimal in others. Write `{id:x}` or `id.0` to choose.
 
 mod lookup;
 
@@ -144,6 +144,11 @@ position! {
     /// A revision of the key-value store, as clients see it. An empty store is at revision 1, and each transaction that
     /// changes keys adds one. In a request, 0 or less usually means "the current revision".
     Revision(i64)
+}
+
+number! {
+    /// Identifies a cluster. Separate clusters can have the same ID, for example after `--force-new-cluster`.
+    ClusterId(u64): Debug, LowerHex
 }
 
 number! {

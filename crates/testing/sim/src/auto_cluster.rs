@@ -28,7 +28,7 @@ use auto_cluster::{
     Start, State, Step, Survey, Target,
 };
 use fence::Fence;
-use types::{LogIndex, MemberId};
+use types::{ClusterId, LogIndex, MemberId};
 
 use crate::coverage::Counter;
 use crate::plan::Plan;
@@ -100,7 +100,7 @@ struct World {
     current: usize,
     kept: Option<usize>,
     /// The IDs of the clusters that the operator has replaced.
-    replaced: BTreeSet<u64>,
+    replaced: BTreeSet<ClusterId>,
     has_backup: bool,
     target_is_down: bool,
     used_ids: BTreeSet<MemberId>,
@@ -462,7 +462,7 @@ impl World {
             list: machine.list.clone(),
             note: server.note.clone(),
             state: State::Running(Running {
-                cluster_id: state_machine::cluster_id(log.founders.iter().copied()),
+                cluster_id: ClusterId(state_machine::cluster_id(log.founders.iter().copied())),
                 id: *id,
                 leader: leader
                     .and_then(|leader| self.id_of(leader))
@@ -689,7 +689,10 @@ impl World {
                 let Some(Log {
                     founders, history, ..
                 }) = logs
-                    .find(|log| cluster.cluster_id == state_machine::cluster_id(log.founders.iter().copied()))
+                    .find(|log| {
+                        cluster.cluster_id
+                            == ClusterId(state_machine::cluster_id(log.founders.iter().copied()))
+                    })
                     .cloned()
                 else {
                     return Err(format!("m{at} joins a cluster that hasn't invited it"));

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use fence::{Record, Standing};
+use types::ClusterId;
 
 use crate::archive::Archive;
 use crate::error::Error;
@@ -55,7 +56,12 @@ impl Replacements {
         let mut pending = vec![id];
         while let Some(new) = pending.pop() {
             let older = self.before(new).into_iter();
-            pending.extend(older.filter(|old| found.insert(Record { old: *old, new })));
+            pending.extend(older.filter(|old| {
+                found.insert(Record {
+                    old: ClusterId(*old),
+                    new: ClusterId(new),
+                })
+            }));
         }
         found
     }
@@ -102,7 +108,7 @@ impl Archive {
     /// If the records can't be listed. Writing them may fail silently, and the next call tries again.
     pub fn exchange_records(&self, mut standing: Standing) -> Result<Standing, Error> {
         let found = self.location.replacements()?;
-        (found.recorded_for(self.cluster_id)).for_each(|new| standing.note_replaced_by(new));
+        (found.recorded_for(self.cluster_id)).for_each(|new| standing.note_replaced_by(ClusterId(new)));
         for name in self
             .record_names(&standing)
             .filter(|name| !found.names.contains(name))
@@ -120,9 +126,9 @@ impl Archive {
 
     fn record_names(&self, standing: &Standing) -> impl Iterator<Item = String> {
         let own = self.cluster_id;
-        let replaced =
-            (standing.records(own)).map(|Record { old, new }| format!("{new:016x}-replaces-{old:016x}.1"));
-        replaced.chain(standing.disregarded().map(move |new| disregard_name(own, new)))
+        let replaced = (standing.records(ClusterId(own)))
+            .map(|Record { old, new }| format!("{new:016x}-replaces-{old:016x}.1"));
+        replaced.chain(standing.disregarded().map(move |new| disregard_name(own, new.0)))
     }
 
     fn write_record(&self, name: &str) -> Result<(), Error> {
@@ -179,8 +185,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let location = Location::open(dir.path().to_str().unwrap()).unwrap();
         let exchange = |id, standing| location.archive(id).exchange_records(standing).unwrap();
-        exchange(2, Standing::replacing([1]));
-        let mut third = Standing::replacing([2]);
+        exchange(2, Standing::replacing([ClusterId(1)]));
+        let mut third = Standing::replacing([ClusterId(2)]);
         third.inherit(location.replacements().unwrap().leading_to(2));
         std::fs::remove_dir_all(dir.path().join(RECORDS_FOLDER)).unwrap();
         exchange(3, third.clone());
@@ -199,7 +205,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let location = Location::open(dir.path().to_str().unwrap()).unwrap();
         let exchange = |id, standing| location.archive(id).exchange_records(standing).unwrap();
-        exchange(2, Standing::replacing([1]));
+        exchange(2, Standing::replacing([ClusterId(1)]));
         let mut fence = Fence {
             standing: exchange(1, Standing::default()),
             ..Fence::default()
@@ -208,7 +214,7 @@ mod tests {
         fence.lift();
         assert!(!exchange(1, fence.standing).is_replaced());
         assert!(location.replacements().unwrap().after(1).is_empty());
-        assert!(!exchange(2, Standing::replacing([1])).is_replaced());
+        assert!(!exchange(2, Standing::replacing([ClusterId(1)])).is_replaced());
         // A copy of the old disks has the same cluster ID, but nobody has lifted its fence.
         assert!(exchange(1, Standing::default()).is_replaced());
     }

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use api::etcdserverpb::Metadata;
 use api::mvccpb::KeyValue;
 use bbolt::Db;
+use doubts::Doubt;
 use mvcc::schema;
 use prost::Message;
 use state_machine::author::{HEADER, has_field};
-use types::{LogIndex, MemberId, Revision, Term};
+use types::{ClusterId, LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind, Record, Records, Salvaged, snapfile};
 
 use crate::error::Error;
@@ -23,18 +24,13 @@ const V2: u64 = 2;
 /// The fields of `InternalRaftRequest` that hold a put, a deletion, a transaction and the revocation of a lease.
 const WRITES: [u64; 4] = [4, 5, 6, 9];
 
-/// The marker file that a member writes when it stops because the leader's history differs from its own.
-pub(crate) const OTHER_HISTORY: &str = "member/other-history";
-/// The marker file that a member writes when it stops because its own files were rolled back or restored.
-pub(crate) const CANNOT_FOLLOW: &str = "member/cannot-follow";
-
 /// The member on this machine, as far as its files can be read.
 #[derive(Default)]
 pub struct Local {
     /// The state of the files.
     pub files: Files,
     /// The cluster ID in the WAL.
-    pub cluster_id: Option<u64>,
+    pub cluster_id: Option<ClusterId>,
     /// The member ID in the WAL.
     pub member_id: Option<MemberId>,
     /// The open data file. No member can start while we hold it open.
@@ -138,9 +134,9 @@ impl Local {
             .or_else(|| salvaged_identity(dirs))
             .unwrap_or_default();
         let mut local = Local {
-            cluster_id: identity.cluster_id,
+            cluster_id: identity.cluster_id.map(ClusterId),
             member_id: identity.node_id.map(MemberId),
-            cannot_follow: dirs.exists(&dirs.data.join(CANNOT_FOLLOW)).unwrap_or(false),
+            cannot_follow: dirs.has_doubt(Doubt::CannotFollow).unwrap_or(false),
             ..Local::default()
         };
         local.files = match local.examine(dirs, members, progress) {
@@ -228,8 +224,8 @@ impl Local {
         let is_own = |id| rows.iter().any(|row| row.id == id) || members.is_removed(id);
         if applied.0 == LogIndex::ZERO
             || !self.member_id.is_none_or(is_own)
-            || is_marked_as_damaged(dirs, &db).ok()?
-            || !db.check_from(None, progress).is_empty()
+            || is_known_as_damaged(dirs, &db).ok()?
+            || !db.check_with_progress(progress).is_empty()
         {
             return None;
         }
@@ -244,7 +240,7 @@ impl Local {
             commit,
             last_request: last_request(remains.last_request.iter().chain(&entries), commit),
             entries,
-            met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY)).ok()?,
+            met_other_history: may_have_diverged(dirs),
         };
         Some((survivor, remains))
     }
@@ -331,11 +327,11 @@ impl Local {
         if in_wal.0 != applied.0 || ![Term::ZERO, in_wal.1].contains(&applied.1) {
             return Err(damaged("has entries that the WAL lacks"));
         }
-        if let Some(violation) = db.check_from(None, progress).first() {
+        if let Some(violation) = db.check_with_progress(progress).first() {
             self.has_damaged_data_file = is_member && path == dirs.data_file();
             return Err(damaged(&format!("is invalid at {violation}")));
         }
-        if is_marked_as_damaged(dirs, &db)? {
+        if is_known_as_damaged(dirs, &db)? {
             self.has_damaged_data_file = is_member;
             return Err(damaged(
                 "has a damaged row, which its member found while it was running",
@@ -359,13 +355,18 @@ impl Local {
             commit,
             entries: later,
             last_request,
-            met_other_history: dirs.exists(&dirs.data.join(OTHER_HISTORY))?,
+            met_other_history: may_have_diverged(dirs),
         }))
     }
 }
 
-fn is_marked_as_damaged(dirs: &Directories, db: &Db) -> Result<bool, Error> {
+fn is_known_as_damaged(dirs: &Directories, db: &Db) -> Result<bool, Error> {
     mvcc::damage_marker(&dirs.data, db).map_or(Ok(false), |marker| dirs.exists(&marker))
+}
+
+/// If the member's doubts can't be read, we have to assume that it has the only copy of its data.
+fn may_have_diverged(dirs: &Directories) -> bool {
+    dirs.has_doubt(Doubt::Diverged).unwrap_or(true)
 }
 
 fn last_request<'a>(entries: impl DoubleEndedIterator<Item = &'a Entry>, commit: LogIndex) -> Option<Entry> {

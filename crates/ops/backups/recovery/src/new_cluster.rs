@@ -11,7 +11,7 @@ use disk::Disk;
 use mvcc::schema::{self, Rows};
 use prost::Message;
 use state_machine::{Member, Membership};
-use types::{LogIndex, MemberId, Revision, Term};
+use types::{ClusterId, LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind, HardState, SnapshotRecord, Wal};
 
 use crate::error::Error;
@@ -31,7 +31,7 @@ const REVISION_EPOCH: i64 = 1_767_225_600;
 #[derive(Clone, Copy, Debug)]
 pub struct NewCluster {
     /// Its ID.
-    pub id: u64,
+    pub id: ClusterId,
     /// Its first revision.
     pub revision: Revision,
 }
@@ -52,7 +52,7 @@ pub(crate) fn stage_new_cluster(
         first_revision(staged, elsewhere, backup::now())?.saturating_add(REVISION_STEP * earlier as i64);
     stage(dirs, db, member, revision)?;
     Ok(NewCluster {
-        id: state_machine::cluster_id([member.id]),
+        id: ClusterId(state_machine::cluster_id([member.id])),
         revision,
     })
 }

@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 
 use backup::Point;
-use gocompat::human_bytes;
-use types::{LogIndex, Revision};
+use gocompat::format_size;
+use types::{ClusterId, LogIndex, Revision};
 
 /// Why the recovery is refused. The member's files are unchanged.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -74,7 +74,7 @@ pub enum Refusal {
     NoPeerUrl,
     #[error("the files in {} can't be exchanged, because there is no room for new ones beside it on the same mount", .0.display())]
     MountPoint(PathBuf),
-    #[error("the new files need {} in {path}, and {} are free", human_bytes(*needed), human_bytes(*free))]
+    #[error("the new files need {} in {path}, and {} are free", format_size(*needed), format_size(*free))]
     NoRoom { path: String, needed: u64, free: u64 },
 
     // The backup target.
@@ -83,7 +83,7 @@ pub enum Refusal {
     #[error("{0} has no backups, or is not mounted")]
     EmptyTarget(String),
     #[error("the target has no backup of the cluster {0:x}")]
-    NoBackupOfCluster(u64),
+    NoBackupOfCluster(ClusterId),
     #[error("{0}")]
     NoSuchBackup(String),
     #[error("the target ends at {0}, and this member has later writes")]

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use fence::{Position, Standing};
 use serde::{Deserialize, Serialize};
-use types::{LogIndex, MemberId, Revision, Term};
+use types::{ClusterId, LogIndex, MemberId, Revision, Term};
 
 /// The members that the cluster should have: the peer URL for each name.
 pub type List = BTreeMap<String, String>;
@@ -72,7 +72,7 @@ pub enum Backups {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
     /// The cluster ID.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The member ID.
     pub id: MemberId,
     /// The leader that it knows, or [`MemberId::NONE`].
@@ -165,7 +165,7 @@ impl Survey {
 
 impl Running {
     /// Passes on the records that concern the cluster `cluster_id`, whose fence is `fence`.
-    pub(crate) fn tell(&self, cluster_id: u64, fence: &mut fence::Fence) {
+    pub(crate) fn tell(&self, cluster_id: ClusterId, fence: &mut fence::Fence) {
         for record in self
             .standing
             .records(self.cluster_id)

@@ -11,15 +11,15 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod history;
+mod position;
 mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use types::{MemberId, Revision};
+use types::{ClusterId, MemberId, Revision};
 
-pub use history::{Difference, Position};
+pub use position::{Difference, Position};
 
 /// The limit for each collection in a [`Standing`], which peers and the backup target can add to.
 const ENTRIES_MAX: usize = 256;
@@ -41,11 +41,11 @@ pub struct Fence {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "stored::Standing", into = "stored::Standing")]
 pub struct Standing {
-    replaces: BTreeSet<u64>,
+    replaces: BTreeSet<ClusterId>,
     /// The records of the clusters that ours replaces, which can no longer pass them on themselves.
     inherited: BTreeSet<Record>,
     /// The clusters that are recorded as replacing ours, and whether an operator has told us to disregard that.
-    replaced_by: BTreeMap<u64, bool>,
+    replaced_by: BTreeMap<ClusterId, bool>,
     /// The members that `--force-new-cluster` has removed from our cluster.
     pub evicted: Vec<MemberId>,
     /// Whether our cluster was recovered as a copy, so that its original may still be wanted.
@@ -56,9 +56,9 @@ pub struct Standing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Record {
     /// The ID of the cluster that must refuse writes.
-    pub old: u64,
+    pub old: ClusterId,
     /// The ID of its replacement.
-    pub new: u64,
+    pub new: ClusterId,
 }
 
 /// A member of a separate cluster that is in our `--auto-cluster` list, or that serves clients and has us in its own.
@@ -68,7 +68,7 @@ pub struct Rival {
     /// Its name.
     pub name: String,
     /// Its cluster ID.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The revision of its store.
     pub revision: Option<Revision>,
     /// One of its client URLs.
@@ -83,7 +83,7 @@ pub struct Rival {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reason {
     /// The cluster with this ID has replaced ours.
-    Replaced(u64),
+    Replaced(ClusterId),
     /// The other listed members could be a cluster without us, for example if a snapshot was restored on each volume.
     Minority,
 }
@@ -91,8 +91,13 @@ pub enum Reason {
 impl Fence {
     /// Why the member must refuse writes, if it must.
     pub fn reason(&self) -> Option<Reason> {
-        let replaced = self.standing.replacements().next().map(Reason::Replaced);
-        replaced.or((self.has_list && !self.has_served).then_some(Reason::Minority))
+        if let Some(id) = self.standing.replacements().next() {
+            Some(Reason::Replaced(id))
+        } else if self.has_list && !self.has_served {
+            Some(Reason::Minority)
+        } else {
+            None
+        }
     }
 
     /// Lets the member in for good, if its cluster's `voters` are a majority of the `listed` members. Evicted voters don't
@@ -108,22 +113,23 @@ impl Fence {
     pub fn note_forced(&mut self, evicted: &[MemberId]) {
         let before = self.standing.evicted.len();
         self.standing.note_evicted(evicted);
-        self.has_served &= self.standing.evicted.len() == before;
+        if self.standing.evicted.len() > before {
+            self.has_served = false;
+        }
     }
 
     /// Lifts the fence on an operator's word. This affects no other cluster, and a later replacement counts again.
     pub fn lift(&mut self) {
-        self.standing
-            .replaced_by
-            .values_mut()
-            .for_each(|is_disregarded| *is_disregarded = true);
+        for is_disregarded in self.standing.replaced_by.values_mut() {
+            *is_disregarded = true;
+        }
         self.has_served |= self.has_list;
     }
 }
 
 impl Standing {
     /// The standing of a new cluster that replaces these clusters.
-    pub fn replacing(ids: impl IntoIterator<Item = u64>) -> Standing {
+    pub fn replacing(ids: impl IntoIterator<Item = ClusterId>) -> Standing {
         Standing {
             replaces: ids.into_iter().take(ENTRIES_MAX).collect(),
             ..Standing::default()
@@ -140,7 +146,7 @@ impl Standing {
     }
 
     /// The records that our cluster, which has the ID `own`, has to pass on.
-    pub fn records(&self, own: u64) -> impl Iterator<Item = Record> {
+    pub fn records(&self, own: ClusterId) -> impl Iterator<Item = Record> {
         let direct = self
             .replaces
             .iter()
@@ -150,17 +156,17 @@ impl Standing {
     }
 
     /// The IDs of the clusters that ours replaces.
-    pub fn replaces(&self) -> &BTreeSet<u64> {
+    pub fn replaces(&self) -> &BTreeSet<ClusterId> {
         &self.replaces
     }
 
     /// The IDs of the clusters that have replaced ours.
-    pub fn replacements(&self) -> impl Iterator<Item = u64> {
+    pub fn replacements(&self) -> impl Iterator<Item = ClusterId> {
         (self.replaced_by.iter()).filter_map(|(id, is_disregarded)| (!is_disregarded).then_some(*id))
     }
 
     /// The IDs of the clusters that were only recorded as replacements by mistake.
-    pub fn disregarded(&self) -> impl Iterator<Item = u64> {
+    pub fn disregarded(&self) -> impl Iterator<Item = ClusterId> {
         (self.replaced_by.iter()).filter_map(|(id, is_disregarded)| is_disregarded.then_some(*id))
     }
 
@@ -170,7 +176,7 @@ impl Standing {
     }
 
     /// Takes note of a record which says that the cluster `id` replaces ours.
-    pub fn note_replaced_by(&mut self, id: u64) {
+    pub fn note_replaced_by(&mut self, id: ClusterId) {
         self.note_record(id, false);
     }
 
@@ -186,7 +192,7 @@ impl Standing {
         self.is_copy |= other.is_copy;
     }
 
-    fn note_record(&mut self, id: u64, is_disregarded: bool) {
+    fn note_record(&mut self, id: ClusterId, is_disregarded: bool) {
         if self.replaced_by.len() < ENTRIES_MAX || self.replaced_by.contains_key(&id) {
             *self.replaced_by.entry(id).or_default() |= is_disregarded;
         }
@@ -244,16 +250,16 @@ mod tests {
     #[test]
     fn a_disregarded_record_stays_so_but_a_new_one_counts() {
         let mut fence = Fence::default();
-        fence.standing.note_replaced_by(7);
+        fence.standing.note_replaced_by(ClusterId(7));
         let mut peer = fence.standing.clone();
         fence.lift();
         fence.standing.merge(&peer);
-        fence.standing.note_replaced_by(7);
+        fence.standing.note_replaced_by(ClusterId(7));
         peer.merge(&serde_json::from_str(&serde_json::to_string(&fence.standing).unwrap()).unwrap());
         assert_eq!((fence.reason(), peer.is_replaced()), (None, false));
         assert!(fence.standing.replaces().is_empty());
-        fence.standing.note_replaced_by(8);
-        assert_eq!(fence.reason(), Some(Reason::Replaced(8)));
+        fence.standing.note_replaced_by(ClusterId(8));
+        assert_eq!(fence.reason(), Some(Reason::Replaced(ClusterId(8))));
     }
 
     #[test]
@@ -261,10 +267,10 @@ mod tests {
         #[rustfmt::skip]
         let table = [
             (r#"{"standing":{},"rivals":{}}"#, None, &[][..]),
-            (r#"{"standing":{"replaces":{"7":1}}}"#, None, &[7]),
-            (r#"{"standing":{"replaced_by":{"7":1}}}"#, Some(Reason::Replaced(7)), &[]),
+            (r#"{"standing":{"replaces":{"7":1}}}"#, None, &[ClusterId(7)]),
+            (r#"{"standing":{"replaced_by":{"7":1}}}"#, Some(Reason::Replaced(ClusterId(7))), &[]),
             (r#"{"standing":{"replaced_by":{"7":1},"replaces":{"7":99}}}"#, None, &[]),
-            (r#"{"standing":{"replaced_by":{"7":99},"replaces":{"7":1}}}"#, Some(Reason::Replaced(7)), &[]),
+            (r#"{"standing":{"replaced_by":{"7":99},"replaces":{"7":1}}}"#, Some(Reason::Replaced(ClusterId(7))), &[]),
             (r#"{"rivals":{"http://m2":{"name":"m2"}}}"#, Some(Reason::Minority), &[]),
             (r#"{"standing":{"evicted":[2]}}"#, Some(Reason::Minority), &[]),
         ];

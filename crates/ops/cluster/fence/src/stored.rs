@@ -7,7 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
-use types::MemberId;
+use types::{ClusterId, MemberId};
+
+/// Orders the decisions between two clusters, in version 1.2.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+struct DecisionNumber(u64);
+
+impl DecisionNumber {
+    const FIRST: DecisionNumber = DecisionNumber(1);
+}
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -21,9 +30,9 @@ pub(crate) struct Fence {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Standing {
-    replaces: BTreeMap<u64, u64>,
-    replaced_by: BTreeMap<u64, u64>,
-    disregards: BTreeSet<u64>,
+    replaces: BTreeMap<ClusterId, DecisionNumber>,
+    replaced_by: BTreeMap<ClusterId, DecisionNumber>,
+    disregards: BTreeSet<ClusterId>,
     evicted: Vec<MemberId>,
     inherited: BTreeSet<crate::Record>,
     is_copy: bool,
@@ -48,12 +57,12 @@ impl From<Standing> for crate::Standing {
             .filter(|id| !stored.replaced_by.contains_key(id));
         let mut standing = crate::Standing::replacing(undisputed.copied());
         for (id, number) in &stored.replaced_by {
-            standing.note_record(*id, stored.replaces.get(id) >= Some(number));
+            let was_reversed = stored.replaces.get(id).is_some_and(|opposite| opposite >= number);
+            standing.note_record(*id, was_reversed);
         }
-        stored
-            .disregards
-            .iter()
-            .for_each(|id| standing.note_record(*id, true));
+        for id in stored.disregards {
+            standing.note_record(id, true);
+        }
         standing.note_evicted(&stored.evicted);
         standing.inherit(stored.inherited);
         standing.is_copy = stored.is_copy;
@@ -67,9 +76,12 @@ impl From<crate::Standing> for Standing {
             // An ID in both maps would read as a reversal.
             replaces: (standing.replaces.iter())
                 .filter(|id| !standing.replaced_by.contains_key(id))
-                .map(|id| (*id, 1))
+                .map(|id| (*id, DecisionNumber::FIRST))
                 .collect(),
-            replaced_by: standing.replacements().map(|id| (id, 1)).collect(),
+            replaced_by: standing
+                .replacements()
+                .map(|id| (id, DecisionNumber::FIRST))
+                .collect(),
             disregards: standing.disregarded().collect(),
             evicted: standing.evicted,
             inherited: standing.inherited,

@@ -12,10 +12,10 @@ use client::{Client, Config, Identity};
 use futures_util::future::join_all;
 use prost::Message;
 use survey::pages::knock;
-use types::MemberId;
+use types::{ClusterId, MemberId};
 
 use crate::evidence::{self, Evidence};
-use crate::observation::{Health, History, Member, Observation};
+use crate::observation::{Health, Member, Observation, Trends};
 use crate::plan::{Change, is_loopback};
 
 /// The time between two observations.
@@ -52,7 +52,7 @@ pub struct Admin {
     /// has just received a snapshot may reject that token, but the leader still accepts it.
     must_log_in: bool,
     /// The cluster ID that the first observation found.
-    cluster_id: Option<u64>,
+    cluster_id: Option<ClusterId>,
     /// The client URLs in the last member list.
     listed_urls: BTreeSet<String>,
     /// A client URL at which each member has responded in the last observation.
@@ -63,7 +63,7 @@ pub struct Admin {
     leader_url: String,
     /// The leader's name and ID, for messages.
     leader_label: String,
-    history: History,
+    trends: Trends,
     start: Instant,
 }
 
@@ -85,7 +85,7 @@ impl Admin {
             urls_checked_at: None,
             leader_url: String::new(),
             leader_label: String::new(),
-            history: History::default(),
+            trends: Trends::default(),
             start: Instant::now(),
         }
     }
@@ -96,11 +96,11 @@ impl Admin {
     /// # Errors
     /// If no leader with a quorum responds, or the endpoints belong to several clusters.
     pub async fn observe(&mut self, own: Option<pb::StatusResponse>) -> Result<Observation, Error> {
-        // Take the history out of `self`, so that it is discarded if this observation fails. After a failure, we
+        // Take the trends out of `self`, so that they are discarded if this observation fails. After a failure, we
         // wouldn't know what state the members were in during that time.
-        let mut history = std::mem::take(&mut self.history);
+        let mut trends = std::mem::take(&mut self.trends);
         if let Some(header) = own.as_ref().and_then(|own| own.header.as_ref()) {
-            self.cluster_id = Some(header.cluster_id);
+            self.cluster_id = Some(ClusterId(header.cluster_id));
         }
         self.log_in().await?;
         let now = self.start.elapsed();
@@ -145,8 +145,8 @@ impl Admin {
             };
             (member.clone(), status)
         });
-        let members = history.rate(&leader, join_all(members).await, now);
-        self.history = history;
+        let members = trends.rate(&leader, join_all(members).await, now);
+        self.trends = trends;
         let answers =
             (probes.iter()).filter_map(|(url, probe)| Some((ids(probe.as_ref().ok()?).1, url.clone())));
         self.answered_at = answers.collect();
@@ -328,7 +328,7 @@ impl Admin {
     async fn read_members(
         &mut self,
         probes: &mut Probes,
-    ) -> Result<(u64, pb::StatusResponse, Vec<pb::Member>), Error> {
+    ) -> Result<(ClusterId, pb::StatusResponse, Vec<pb::Member>), Error> {
         let cluster_id = self.identify(probes)?;
         let (url, status) =
             best_voter(probes, cluster_id).or_else(|error| a_replica(probes, cluster_id).ok_or(error))?;
@@ -350,7 +350,7 @@ impl Admin {
     }
 
     /// Returns the ID of the cluster. The endpoints must agree on it.
-    fn identify(&mut self, probes: &Probes) -> Result<u64, Error> {
+    fn identify(&mut self, probes: &Probes) -> Result<ClusterId, Error> {
         if let Some(id) = self.cluster_id.filter(|id| best_voter(probes, *id).is_ok()) {
             return Ok(id);
         }
@@ -544,10 +544,13 @@ fn no_response(reasons: &[String]) -> Error {
 }
 
 /// The cluster ID and the member ID.
-fn ids(status: &pb::StatusResponse) -> (u64, MemberId) {
-    status.header.as_ref().map_or((0, MemberId::NONE), |header| {
-        (header.cluster_id, MemberId(header.member_id))
-    })
+fn ids(status: &pb::StatusResponse) -> (ClusterId, MemberId) {
+    status
+        .header
+        .as_ref()
+        .map_or((ClusterId(0), MemberId::NONE), |header| {
+            (ClusterId(header.cluster_id), MemberId(header.member_id))
+        })
 }
 
 fn leads(status: &pb::StatusResponse) -> bool {
@@ -556,7 +559,7 @@ fn leads(status: &pb::StatusResponse) -> bool {
 
 /// The URL and status of the leader with the highest term among those that responded. If no leader responded, returns
 /// another voter.
-fn best_voter(probes: &Probes, cluster_id: u64) -> Result<(String, pb::StatusResponse), Error> {
+fn best_voter(probes: &Probes, cluster_id: ClusterId) -> Result<(String, pb::StatusResponse), Error> {
     let all = probes
         .iter()
         .filter_map(|(url, probe)| Some((url, probe.as_ref().ok()?)));
@@ -567,7 +570,7 @@ fn best_voter(probes: &Probes, cluster_id: u64) -> Result<(String, pb::StatusRes
 }
 
 /// The URL and status of a read replica, which unlike other learners can tell us where the voters are.
-fn a_replica(probes: &Probes, cluster_id: u64) -> Option<(String, pb::StatusResponse)> {
+fn a_replica(probes: &Probes, cluster_id: ClusterId) -> Option<(String, pb::StatusResponse)> {
     probes.iter().find_map(|(url, probe)| {
         let status = probe.as_ref().ok()?;
         (ids(status).0 == cluster_id && ids(status).1.is_replica()).then(|| (url.clone(), status.clone()))

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use api::etcdserverpb as pb;
 use quorum::{Pace, Streaks};
-use types::{LogIndex, MemberId};
+use types::{ClusterId, LogIndex, MemberId};
 
 /// A cluster that has a leader and a quorum.
 #[derive(Clone, Debug)]
 pub struct Observation {
     /// The cluster ID.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The member ID of the leader.
     pub leader: MemberId,
     /// The members, from a linearizable read.
@@ -136,12 +136,12 @@ pub enum Health {
 
 /// What the next observation needs to remember from earlier ones. Times are measured from an arbitrary fixed moment.
 #[derive(Default)]
-pub(crate) struct History {
+pub(crate) struct Trends {
     pace: Pace,
     health: Streaks<Discriminant<Health>>,
 }
 
-impl History {
+impl Trends {
     /// Rates the health of each member. Each element of `members` has the member's status, or, if the member reported
     /// no status, the health that the caller has already determined for it.
     pub(crate) fn rate(
@@ -199,7 +199,7 @@ mod tests {
         };
         let down = |reason: &str| Health::Down(reason.to_owned());
         let cut_off = Health::Unwell("it does not follow the leader".to_owned());
-        let mut history = History::default();
+        let mut trends = Trends::default();
         for (seconds, committed, found, health, is_steady) in [
             (0, 100_000, Ok(status(1, 98_999)), Health::Behind(1001), false),
             (1, 100_000, Ok(status(1, 99_000)), Health::Healthy, false),
@@ -211,7 +211,7 @@ mod tests {
             (25, 200_000, Err(down("refused")), down("refused"), true),
         ] {
             let members = vec![(pb::Member::default(), found)];
-            let rated = history.rate(&status(1, committed), members, Duration::from_secs(seconds));
+            let rated = trends.rate(&status(1, committed), members, Duration::from_secs(seconds));
             assert_eq!(
                 (&rated[0].health, rated[0].is_steady),
                 (&health, is_steady),

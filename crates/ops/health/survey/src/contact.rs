@@ -13,7 +13,7 @@ use doctor::{Access, ClockOffset, EXAMINE_METHOD, Listed, Metrics, PageFacts};
 use fence::{Difference, Position};
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
-use types::MemberId;
+use types::{ClusterId, MemberId};
 
 use crate::error::Error;
 use crate::{Options, pages};
@@ -133,7 +133,7 @@ impl Contact {
     fn position(&self) -> Option<Position<'_>> {
         let host = self.facts.as_ref().and_then(|facts| facts.host.as_ref());
         Some(Position {
-            cluster_id: self.cluster_id?,
+            cluster_id: ClusterId(self.cluster_id?),
             id: self.id,
             process: self.process,
             // A status doesn't read its index and its revision at the same moment.

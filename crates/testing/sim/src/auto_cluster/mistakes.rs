@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use auto_cluster::Member;
 use fence::{Fence, Standing};
-use types::MemberId;
+use types::{ClusterId, MemberId};
 
 use super::{Cluster, Disk, Log, MACHINES, Process, World};
 use crate::coverage::Counter;
@@ -175,8 +175,8 @@ impl World {
     }
 }
 
-fn cluster_id(log: &Log) -> u64 {
-    state_machine::cluster_id(log.founders.iter().copied())
+fn cluster_id(log: &Log) -> ClusterId {
+    ClusterId(state_machine::cluster_id(log.founders.iter().copied()))
 }
 
 /// The log of a new cluster whose only member is on the machine `at`.

@@ -9,7 +9,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use types::{LogIndex, MemberId, Revision, Term};
+use types::{ClusterId, LogIndex, MemberId, Revision, Term};
 
 use crate::local::{Files, Local};
 use crate::members::{Members, label};
@@ -19,7 +19,7 @@ use crate::refusal::Refusal;
 #[derive(Default)]
 pub struct Situation {
     /// The ID of the old cluster, if it is known.
-    pub cluster_id: Option<u64>,
+    pub cluster_id: Option<ClusterId>,
     /// The member on this machine.
     pub local: Local,
     /// The peer URLs in this machine's settings. If an old member has one of these URLs, it used to run on this
@@ -47,11 +47,11 @@ pub struct Situation {
     /// Whether the operator explicitly selected the restored backup.
     pub backup_is_selected: bool,
     /// The ID of the cluster whose backup or snapshot is used, if it is known.
-    pub restored_id: Option<u64>,
+    pub restored_id: Option<ClusterId>,
     /// Whether a snapshot file is used, and neither its members nor the operator say which cluster it comes from.
     pub is_file_foreign: bool,
     /// The IDs of the clusters with which earlier recoveries have replaced that one.
-    pub replacements: BTreeSet<u64>,
+    pub replacements: BTreeSet<ClusterId>,
     /// Whether the plan will only be shown. In that case, it is fine if a leaderless minority is still running.
     pub is_preview: bool,
     /// Whether the operator has asked for a copy or for a replacement, if they have said so.
@@ -81,7 +81,7 @@ pub enum Response {
     /// A member has responded.
     Member {
         /// The cluster ID, which only a peer URL reports.
-        cluster_id: Option<u64>,
+        cluster_id: Option<ClusterId>,
         /// The member ID, which only a client URL reports.
         member_id: Option<MemberId>,
         /// Whether the member has a leader.
@@ -140,7 +140,7 @@ pub enum Source {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Plan {
     /// The ID of the cluster whose data is restored.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The origin of the data.
     pub source: Source,
     /// The labels of all other members. Learners are included, because they may have been promoted without our
@@ -160,7 +160,7 @@ pub struct Answers {
     /// that their data will never be started or recovered again.
     pub gone: BTreeSet<String>,
     /// The ID of the cluster that the operator's confirmation refers to.
-    pub cluster_id: Option<u64>,
+    pub cluster_id: Option<ClusterId>,
 }
 
 impl Situation {
@@ -355,7 +355,11 @@ impl Situation {
         });
         // A snapshot file has no cluster ID, so derive it from the member IDs. That gives the right ID unless the
         // membership has changed since the cluster was founded.
-        let derived = || state_machine::cluster_id(self.members.iter().map(|member| member.id));
+        let derived = || {
+            ClusterId(state_machine::cluster_id(
+                self.members.iter().map(|member| member.id),
+            ))
+        };
         let cluster_id = self.restored_id.or(self.cluster_id);
         if self.is_file_foreign && self.is_copy == Some(false) {
             return Err(Refusal::UnknownCluster);

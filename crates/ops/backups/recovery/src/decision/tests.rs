@@ -5,7 +5,7 @@
 use api::raftpb::{ConfChange, ConfChangeType as Change};
 use fastrand::Rng;
 use prost::Message;
-use types::{LogIndex, MemberId, Term};
+use types::{ClusterId, LogIndex, MemberId, Term};
 use wal::{Entry, EntryKind};
 
 use super::*;
@@ -13,13 +13,14 @@ use crate::local::Survivor;
 
 const DISASTERS: u64 = 10_000;
 const EVENTS: usize = 30;
-const OLD: u64 = 100;
+const OLD: ClusterId = ClusterId(100);
+const OTHER: ClusterId = ClusterId(101);
 
 /// A simulated machine. Its position in the list of machines is also its member ID.
 #[derive(Clone, Default)]
 struct Machine {
     /// The ID of the cluster whose data is on this machine, or `None` if its disk was lost.
-    cluster: Option<u64>,
+    cluster: Option<ClusterId>,
     entries: Vec<Entry>,
     commit: u64,
     runs: bool,
@@ -48,7 +49,7 @@ struct World {
     voters: BTreeSet<usize>,
     /// The number of entries in the backup target, or `None` if the cluster has no backups.
     archived: Option<usize>,
-    recovered: Vec<u64>,
+    recovered: Vec<ClusterId>,
 }
 
 fn append(entries: &mut Vec<Entry>, term: u64, change: Option<(Change, usize)>) {
@@ -249,7 +250,7 @@ impl World {
         }
 
         promised.iter().for_each(|id| self.machines[*id].is_gone = true);
-        self.recovered.push(OLD + 1 + here as u64);
+        self.recovered.push(ClusterId(OTHER.0 + here as u64));
         self.machines[here].cluster = self.recovered.last().copied();
         self.machines[here].is_gone = false;
         Some(())
@@ -295,7 +296,7 @@ fn wrong_answers_overrule_no_observation() {
 
 #[test]
 fn the_url_of_an_old_member_cannot_be_declared_unrelated() {
-    for (cluster_id, expected) in [(OLD, Err(Refusal::HasLeader)), (OLD + 1, Ok(()))] {
+    for (cluster_id, expected) in [(OLD, Err(Refusal::HasLeader)), (OTHER, Ok(()))] {
         let response = Response::Member {
             revision: None,
             cluster_id: Some(cluster_id),
@@ -354,7 +355,7 @@ fn a_confirmation_must_name_the_id_of_the_cluster() {
         others: BTreeSet::new(),
         successors: BTreeSet::new(),
     };
-    for cluster_id in [None, Some(OLD + 1), Some(OLD)] {
+    for cluster_id in [None, Some(OTHER), Some(OLD)] {
         let answers = Answers {
             cluster_id,
             ..Answers::default()
@@ -365,7 +366,7 @@ fn a_confirmation_must_name_the_id_of_the_cluster() {
 
 /// A situation in which the local member has committed 5 of its 8 entries and has one peer with the ID 2. The server at
 /// that peer's URLs responds with the given IDs.
-fn with_running_peer(cluster_id: u64, member_id: MemberId) -> Situation {
+fn with_running_peer(cluster_id: ClusterId, member_id: MemberId) -> Situation {
     let (mut seen, mut entries) = (Situation::default(), Vec::new());
     (0..8).for_each(|_| append(&mut entries, 2, None));
     (seen.cluster_id, seen.local.cluster_id) = (Some(OLD), Some(OLD));
@@ -417,7 +418,7 @@ fn a_leader_has_lost_data_only_if_it_lacks_a_committed_entry() {
 
 #[test]
 fn the_leader_of_another_cluster_is_not_compared() {
-    for (cluster_id, member_id, expected) in [(OLD, 2, "client"), (OLD + 1, 2, ""), (OLD, 9, "")] {
+    for (cluster_id, member_id, expected) in [(OLD, 2, "client"), (OTHER, 2, ""), (OLD, 9, "")] {
         let seen = with_running_peer(cluster_id, MemberId(member_id));
         assert_eq!(String::from_iter(seen.urls_with_leader()), expected);
     }

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use bbolt::Db;
 use mvcc::{Store, StoreOptions};
-use types::{MemberId, Revision};
+use types::{ClusterId, MemberId, Revision};
 
 use super::{Goal, Recovery};
 use crate::decision::{Probe, Response};
 use crate::error::Error;
-use crate::local::{CANNOT_FOLLOW, Files, OTHER_HISTORY};
+use crate::local::Files;
 use crate::refusal::Refusal;
 
 const OTHER_CLUSTER: &str =
@@ -136,7 +136,7 @@ impl Recovery<'_> {
                  If so, put the client URL of one of them into '{}'. Otherwise, stop them all, delete the file {}, and start this member",
                 self.local_revision().unwrap_or_default(),
                 self.installation.command("rejoin URL"),
-                self.dirs.data.join(if self.seen.local.cannot_follow { CANNOT_FOLLOW } else { OTHER_HISTORY }).display()
+                files_with_doubts(&self.dirs)
             ),
             Refusal::OnlyVoter => format!("start it: {}", self.installation.start()),
             Refusal::Replica => format!(
@@ -425,7 +425,7 @@ impl Recovery<'_> {
 
     pub(super) fn steps_for_new_cluster(
         &self,
-        cluster_id: u64,
+        cluster_id: ClusterId,
         is_copy: bool,
         advice: &[&str],
     ) -> Vec<String> {
@@ -574,4 +574,11 @@ pub(super) fn for_clients(db: &Db) -> Result<Vec<&'static str>, Error> {
         );
     }
     Ok(advice)
+}
+
+/// There is only more than one after an upgrade from 1.2, or if the disk was full.
+fn files_with_doubts(dirs: &crate::exchange::Directories) -> String {
+    let files = doubts::files(&*dirs.disk, &dirs.data).unwrap_or_else(|_| vec![doubts::path(&dirs.data)]);
+    let names: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
+    names.join(" and the file ")
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use backup::Archive;
 use state_machine::Member;
-use types::LogIndex;
+use types::{ClusterId, LogIndex};
 
 use super::{Outcome, Recovery, staging};
 use crate::error::Error;
@@ -92,7 +92,7 @@ struct Backups<'a>(&'a Recovery<'a>);
 impl Backups<'_> {
     fn archive(&self) -> Result<Option<Archive>, Obstacle> {
         let own_id = self.0.seen.local.cluster_id;
-        Ok((self.0.open_archive()?).filter(|archive| Some(archive.cluster_id) == own_id))
+        Ok((self.0.open_archive()?).filter(|archive| Some(ClusterId(archive.cluster_id)) == own_id))
     }
 }
 

@@ -2,7 +2,7 @@
 //! The member's files are then intact and newer than the backups, but they are hardly what the operator wants to save.
 
 use backup::{Inventory, Loss, Point};
-use types::Revision;
+use types::{ClusterId, Revision};
 
 use super::{Goal, Recovery};
 use crate::decision::{Plan, Source};
@@ -18,7 +18,7 @@ pub(super) struct Lost {
 
 impl Recovery<'_> {
     /// Shows and remembers the losses that nobody has accepted. `inventory` is that of the cluster with this ID.
-    pub(super) fn note_losses(&mut self, cluster_id: u64, inventory: &Inventory) {
+    pub(super) fn note_losses(&mut self, cluster_id: ClusterId, inventory: &Inventory) {
         let mut losses = inventory.open_losses();
         // The member may have stopped again before it could record the loss.
         let unrecorded = inventory.newest().filter(|end| {
@@ -32,13 +32,13 @@ impl Recovery<'_> {
         if losses.is_empty() {
             losses.extend(unrecorded.map(|end| Loss {
                 end,
-                cluster_id,
+                cluster_id: cluster_id.0,
                 was_emptied: false,
                 is_accepted: false,
             }));
         }
         for loss in losses.into_iter().filter(|loss| loss.end.revision > Revision(1)) {
-            let flags = match loss.cluster_id == cluster_id {
+            let flags = match ClusterId(loss.cluster_id) == cluster_id {
                 true => inventory.flag_for(loss.end),
                 false => format!("--cluster-id={:x} --at=latest", loss.cluster_id),
             };
@@ -63,7 +63,7 @@ impl Recovery<'_> {
             && let Ok(Some(archive)) = self.open_archive()
             && let Ok(inventory) = archive.inventory()
         {
-            self.note_losses(archive.cluster_id, &inventory);
+            self.note_losses(ClusterId(archive.cluster_id), &inventory);
         }
     }
 
@@ -99,7 +99,7 @@ impl Recovery<'_> {
         };
         let is_behind =
             !self.has_entry(&end) && !local.has_writes_after(end.index, end.revision.saturating_sub(1));
-        local.cluster_id != Some(loss.cluster_id)
+        local.cluster_id != Some(ClusterId(loss.cluster_id))
             || !survivor.met_other_history && (is_behind || self.has_other_entry(end) == Some(true))
     }
 
@@ -110,7 +110,7 @@ impl Recovery<'_> {
 
     fn continues(&self, loss: &Loss) -> bool {
         let has_end = self.has_entry(&loss.end) || self.has_other_entry(loss.end) == Some(false);
-        self.seen.local.cluster_id == Some(loss.cluster_id) && has_end
+        self.seen.local.cluster_id == Some(ClusterId(loss.cluster_id)) && has_end
     }
 
     /// Whether the WAL has another entry at the index of `point`, or `None` if we can't find out.

@@ -31,7 +31,7 @@ use config::Config;
 use fence::{Fence, Standing};
 use installation::Installation;
 use tokio::runtime::Runtime;
-use types::Lookup;
+use types::{ClusterId, Lookup};
 
 pub use self::findings::Summary;
 pub use self::rejoin::Rejoin;
@@ -39,7 +39,7 @@ use self::sources::Sources;
 use crate::decision::{Answers, Plan, Situation};
 use crate::error::Error;
 use crate::exchange::Directories;
-use crate::local::{CANNOT_FOLLOW, Files, Local, OTHER_HISTORY};
+use crate::local::{Files, Local};
 use crate::new_cluster::NewCluster;
 use crate::refusal::Refusal;
 use crate::restore::Unfinished;
@@ -340,9 +340,9 @@ impl<'a> Recovery<'a> {
     }
 
     /// Tells the old clusters, through the backup target, that they have been replaced.
-    fn fence_old_clusters(&self, new_id: u64, plan: &Plan) {
+    fn fence_old_clusters(&self, new_id: ClusterId, plan: &Plan) {
         let Some(old) = &self.sources.archive else { return };
-        if let Err(error) = old.location.archive(new_id).write_records(&self.standing(plan)) {
+        if let Err(error) = old.location.archive(new_id.0).write_records(&self.standing(plan)) {
             self.warn(format!(
                 "The replacement isn't recorded in the target, and the new member will do that once it can: {error}"
             ));
@@ -385,10 +385,8 @@ impl<'a> Recovery<'a> {
             .finish()
             .map_err(|error| Error::Finish(Box::new(error)))?;
         old.iter().for_each(|dir| self.hand_over(dir));
-        // The markers were about the old files.
-        for marker in [CANNOT_FOLLOW, OTHER_HISTORY] {
-            let _ = self.dirs.disk.remove_file(&self.dirs.data.join(marker));
-        }
+        // The doubts were about the old files.
+        let _ = doubts::clear(&*self.dirs.disk, &self.dirs.data);
         Ok(old)
     }
 

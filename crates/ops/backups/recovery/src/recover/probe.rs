@@ -13,7 +13,7 @@ use prost::Message;
 use state_machine::Member;
 use survey::{Silence, pages};
 use tokio::time::timeout;
-use types::{LogIndex, MemberId, Revision};
+use types::{ClusterId, LogIndex, MemberId, Revision};
 
 use super::Recovery;
 use crate::decision::{Probe, Response};
@@ -204,7 +204,7 @@ impl Recovery<'_> {
         let read = timeout(config.dial_timeout, page::get(&config, "/downgrade/enabled")).await;
         Ok((
             Response::Member {
-                cluster_id,
+                cluster_id: cluster_id.map(ClusterId),
                 member_id: None,
                 has_leader: matches!(read, Ok(Ok(_))),
                 revision: None,

@@ -4,6 +4,7 @@
 
 use futures_util::future::join_all;
 use mvcc::{Store, StoreOptions};
+use types::ClusterId;
 
 use super::{Goal, Recovery};
 use crate::decision::{Answers, Response};
@@ -18,7 +19,7 @@ pub struct Rejoin {
     /// Describes the data that is set aside, unless there is none.
     pub given_up: Option<String>,
     /// The ID of the cluster that this data belongs to, or 0 if it is unknown. The operator confirms the plan with it.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
 }
 
 impl Rejoin {

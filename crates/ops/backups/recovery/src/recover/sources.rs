@@ -8,6 +8,7 @@ use backup::age::Identity;
 use backup::{Archive, Inventory, Location, Moment, Point, Restored, Restorer, Snapshot, format_time};
 use bbolt::Db;
 use mvcc::schema;
+use types::ClusterId;
 
 use super::{Goal, Recovery};
 use crate::error::Error;
@@ -27,7 +28,7 @@ pub(super) struct Sources {
     /// Whether the operator has accepted that the cluster went on without that point.
     pub is_newest_given_up: bool,
     /// Where the backups of each earlier replacement end, by its ID.
-    pub replacement_ends: Vec<(u64, Point)>,
+    pub replacement_ends: Vec<(ClusterId, Point)>,
     /// The records of the recoveries that have led to the restored cluster.
     pub earlier_records: BTreeSet<fence::Record>,
     /// The old cluster's last heartbeat, which stays the same for as long as that cluster doesn't run.
@@ -82,7 +83,9 @@ impl Recovery<'_> {
             }
             self.sources.file = Some(file);
             if let Some(text) = &self.options.backup_cluster {
-                let id = u64::from_str_radix(text, 16).map_err(|_| Refusal::UnknownCluster)?;
+                let id = u64::from_str_radix(text, 16)
+                    .map(ClusterId)
+                    .map_err(|_| Refusal::UnknownCluster)?;
                 (self.seen.restored_id, self.seen.is_file_foreign) = (Some(id), false);
                 self.seen.cluster_id.get_or_insert(id);
             }
@@ -116,7 +119,7 @@ impl Recovery<'_> {
         let location = Location::open(url)?;
         let location = backup::Guard::load(&self.dirs.data, &location).protect(location);
         let cluster_id = match (self.seen.local.cluster_id, self.options.backup_cluster.as_deref()) {
-            (Some(own), None) => own,
+            (Some(own), None) => own.0,
             // Nothing connects a snapshot file with any cluster in the target.
             (None, None) if self.has_snapshot_file() => return Ok(None),
             _ if location.clusters()?.is_empty() => return Err(Refusal::EmptyTarget(location.url).into()),
@@ -129,11 +132,11 @@ impl Recovery<'_> {
         let Some(archive) = self.open_archive()? else {
             return Ok(());
         };
+        let cluster_id = ClusterId(archive.cluster_id);
         // If the backup is from a different cluster than the local files, treat it as if the operator had selected it
         // explicitly. We couldn't tell which of the two is newer, because log indexes of different clusters can't be
         // compared.
-        self.seen.backup_is_selected |=
-            *self.seen.cluster_id.get_or_insert(archive.cluster_id) != archive.cluster_id;
+        self.seen.backup_is_selected |= *self.seen.cluster_id.get_or_insert(cluster_id) != cluster_id;
         let inventory = archive.inventory()?;
         self.sources.newest = inventory.newest();
         self.sources.is_newest_given_up = inventory.newest().is_some_and(|end| inventory.is_given_up(end));
@@ -146,14 +149,18 @@ impl Recovery<'_> {
                 "The old cluster has reached {end}, but the target lacks files to restore that. 'mainstay backup list' shows the gap."
             ));
         }
-        self.note_losses(archive.cluster_id, &inventory);
+        self.note_losses(cluster_id, &inventory);
         self.sources.heartbeat.clone_from(&inventory.heartbeat);
-        self.seen.restored_id = Some(archive.cluster_id);
+        self.seen.restored_id = Some(cluster_id);
         let records = archive.location.replacements()?;
-        self.seen.replacements = records.after(archive.cluster_id);
+        self.seen.replacements = records
+            .after(archive.cluster_id)
+            .into_iter()
+            .map(ClusterId)
+            .collect();
         self.sources.earlier_records = records.leading_to(archive.cluster_id);
         for id in &self.seen.replacements {
-            let end = archive.location.archive(*id).inventory()?.newest();
+            let end = archive.location.archive(id.0).inventory()?.newest();
             self.sources.replacement_ends.extend(end.map(|end| (*id, end)));
         }
         let may_be_ahead = self
@@ -165,7 +172,7 @@ impl Recovery<'_> {
         let mut restored = Ok(());
         if (may_be_ahead || self.seen.backup_is_selected) && !self.has_snapshot_file() {
             restored = self
-                .check_archived(archive.cluster_id)
+                .check_archived(cluster_id)
                 .and_then(|()| self.restore(&archive, &inventory, may_be_ahead));
         }
         self.sources.archive = Some(archive);
@@ -174,7 +181,7 @@ impl Recovery<'_> {
 
     /// Fails if the requested point in time may be later than the end of the log archive, and the local member has
     /// writes that were never archived. The restore would then miss those writes.
-    pub(super) fn check_archived(&self, cluster_id: u64) -> Result<(), Error> {
+    pub(super) fn check_archived(&self, cluster_id: ClusterId) -> Result<(), Error> {
         let local = &self.seen.local;
         let Some(end) = self
             .sources
@@ -209,7 +216,7 @@ impl Recovery<'_> {
 
     fn restore(&mut self, archive: &Archive, inventory: &Inventory, may_be_ahead: bool) -> Result<(), Error> {
         if inventory.catalog.entries.is_empty() {
-            return Err(Refusal::NoBackupOfCluster(archive.cluster_id).into());
+            return Err(Refusal::NoBackupOfCluster(ClusterId(archive.cluster_id)).into());
         }
         let identities = self.identities()?;
         let work_dir = self.work_dir();
@@ -353,7 +360,7 @@ impl Recovery<'_> {
             return Ok(());
         };
         let recorded = archive.location.replacements()?.after(archive.cluster_id);
-        self.seen.replacements.extend(recorded);
+        self.seen.replacements.extend(recorded.into_iter().map(ClusterId));
         let inventory = archive.inventory()?;
         match inventory.newest() == self.sources.newest && inventory.heartbeat == self.sources.heartbeat {
             true => Ok(()),

@@ -108,7 +108,7 @@ struct Rig {
     flags: Vec<String>,
     options: Options,
     /// What the operator answers when `rejoin` asks.
-    confirmed_id: Option<u64>,
+    confirmed_id: Option<ClusterId>,
 }
 
 /// What a run has told the operator.
@@ -344,14 +344,14 @@ impl Rig {
     /// Records that the cluster `ab` has replaced ours.
     fn replaced(self) -> Rig {
         let old = self.archive();
-        let standing = Standing::replacing([old.cluster_id]);
+        let standing = Standing::replacing([ClusterId(old.cluster_id)]);
         old.location.archive(0xab).write_records(&standing).unwrap();
         self
     }
 
     fn confirmed(self) -> Rig {
         let cluster_id = state_machine::cluster_id(self.membership.members.keys().copied());
-        self.with(|rig| rig.confirmed_id = Some(cluster_id))
+        self.with(|rig| rig.confirmed_id = Some(ClusterId(cluster_id)))
     }
 
     /// Runs `work`, and checks that it has left the member's data file alone if it fails.
@@ -566,6 +566,7 @@ fn a_doubtful_replay_only_repairs_a_member_on_request() {
 
 #[test]
 fn the_advice_for_a_member_that_cannot_follow_its_cluster_works() {
+    const CANNOT_FOLLOW: &str = "member/cannot-follow";
     let rig = Rig::member(&[Peer::Leads(9), Peer::Stopped]).touch(CANNOT_FOLLOW);
     let told = rig.run();
     assert!(!told.findings.contains("intact"), "{told:?}");
@@ -659,7 +660,9 @@ fn a_second_recovery_keeps_the_record_of_the_first() {
         recovery.examine()?;
         let standing = recovery.stored_fence().unwrap().standing;
         assert!(
-            standing.records(0).any(|record| record.old == first_id),
+            standing
+                .records(ClusterId(0))
+                .any(|record| record.old.0 == first_id),
             "{standing:?}"
         );
         Ok(())
@@ -671,7 +674,7 @@ fn a_second_recovery_keeps_the_record_of_the_first() {
 fn a_fenced_survivor_names_its_replacement_without_a_target() {
     let rig = Rig::survivor();
     let mut fence = fence::Fence::default();
-    fence.standing.note_replaced_by(0xab);
+    fence.standing.note_replaced_by(ClusterId(0xab));
     let path = crate::state_file::of_fence(&rig.path("data"), rig.own_id);
     crate::state_file::write(&*RealDisk::shared(), &path, &fence).unwrap();
     let told = rig.call(|recovery| {

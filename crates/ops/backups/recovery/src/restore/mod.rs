@@ -14,7 +14,7 @@ use disk::RealDisk;
 use gocompat::of_system;
 use mvcc::schema;
 use state_machine::{Member, Membership};
-use types::{MemberId, Revision};
+use types::{ClusterId, MemberId, Revision};
 pub(crate) use unfinished::Unfinished;
 
 use crate::error::Error;
@@ -64,7 +64,7 @@ pub struct Plan {
     /// The WAL directory that will be created.
     pub wal_dir: PathBuf,
     /// The ID of the new cluster.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     own_id: MemberId,
     membership: Membership,
     options: Options,
@@ -74,7 +74,7 @@ impl Plan {
     /// Validates the options, without changing anything.
     pub fn new(options: Options) -> Result<Plan, Error> {
         let (membership, own_id) = initial_members(&options).map_err(Error::InitialCluster)?;
-        let cluster_id = state_machine::cluster_id(membership.members.keys().copied());
+        let cluster_id = ClusterId(state_machine::cluster_id(membership.members.keys().copied()));
         let data_dir = (options.data_dir.clone()).unwrap_or_else(|| format!("{}.etcd", options.name).into());
         if data_dir.exists()
             && !Unfinished::is_in(&data_dir)

@@ -1,5 +1,7 @@
 //! The leader's next step in situations that an operator can create by mistake.
 
+use types::ClusterId;
+
 use super::*;
 use crate::report::{Empty, Reply, State};
 
@@ -41,7 +43,7 @@ fn next_with(mut fence: Fence, members: &str, processes: &str, seconds: u64) -> 
                     ..Empty::default()
                 }),
                 false => State::Running(Running {
-                    cluster_id: u64::from(!word.starts_with(name)),
+                    cluster_id: ClusterId(u64::from(!word.starts_with(name))),
                     id: MemberId(name.into()),
                     leader: MemberId('a'.into()),
                     is_ready: true,
@@ -126,8 +128,8 @@ fn a_replacement_that_can_only_ask_us_fences_the_cluster_that_it_names() {
         };
         let (mut reconciler, mut fence) = (Reconciler::default(), Fence::default());
         let asker = report(Running {
-            cluster_id,
-            standing: fence::Standing::replacing([replaced]),
+            cluster_id: ClusterId(cluster_id),
+            standing: fence::Standing::replacing([ClusterId(replaced)]),
             ..Running::default()
         });
         reconciler.handle_question(&asker, Duration::ZERO);

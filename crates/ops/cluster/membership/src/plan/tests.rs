@@ -1,7 +1,7 @@
 //! Tests the planner with tables of observations and expected steps, and by searching all small clusters for an unsafe
 //! step.
 
-use types::MemberId;
+use types::{ClusterId, MemberId};
 
 use super::*;
 use crate::observation::Health;
@@ -14,23 +14,23 @@ fn urls(hosts: &str) -> Vec<String> {
 /// Builds a cluster from a space-separated list of members, each written as `NAME[@HOSTS][:MARKS]`. The host defaults
 /// to the name. IDs count from 1, and the first member is the leader.
 ///
-/// The marks are `l` (learner), `r` (read replica), `d` (down), `u` (unwell), `b` (behind), `c` (connected to the
+/// The traits are `l` (learner), `r` (read replica), `d` (down), `u` (unwell), `b` (behind), `c` (connected to the
 /// leader), `o` (open port), `n` (never started) and `?` (health not yet steady).
 fn cluster(text: &str) -> Observation {
     let members = text.split_whitespace().zip(1..).map(|(word, id)| {
-        let (word, marks) = word.split_once(':').unwrap_or((word, ""));
+        let (word, traits) = word.split_once(':').unwrap_or((word, ""));
         let (name, hosts) = word.split_once('@').unwrap_or((word, word));
         Member {
-            id: if marks.contains('r') {
+            id: if traits.contains('r') {
                 MemberId(id).to_replica()
             } else {
                 MemberId(id)
             },
             name: name.to_owned(),
             peer_urls: urls(hosts),
-            client_urls: urls(if marks.contains('n') { "" } else { hosts }),
-            is_learner: marks.contains(['l', 'r']),
-            health: match marks.trim_matches(['l', 'r', '?']) {
+            client_urls: urls(if traits.contains('n') { "" } else { hosts }),
+            is_learner: traits.contains(['l', 'r']),
+            health: match traits.trim_matches(['l', 'r', '?']) {
                 "d" | "n" => Health::Down(String::new()),
                 "c" | "nc" => Health::Connected(String::new()),
                 "o" | "no" => Health::Listening(String::new()),
@@ -38,11 +38,11 @@ fn cluster(text: &str) -> Observation {
                 "b" => Health::Behind(5000),
                 _ => Health::Healthy,
             },
-            is_steady: !marks.contains('?'),
+            is_steady: !traits.contains('?'),
         }
     });
     Observation {
-        cluster_id: 1,
+        cluster_id: ClusterId(1),
         used_bytes: None,
         leader: MemberId(1),
         members: members.collect(),
@@ -311,7 +311,7 @@ fn no_replacement_in_a_cluster_of_up_to_five_costs_the_quorum() {
     assert!(replace_safely("p", "p"));
     for (last, name) in names.iter().enumerate().skip(1) {
         let longer =
-            |start: &String| ["", ":d", ":d?", ":u", ":b"].map(|marks| format!("{start} {name}{marks}"));
+            |start: &String| ["", ":d", ":d?", ":u", ":b"].map(|traits| format!("{start} {name}{traits}"));
         clusters = clusters.iter().flat_map(longer).collect();
         for members in &clusters {
             for old in &names[..=last] {

@@ -436,6 +436,31 @@ fn lost_writes_are_only_fetched_from_a_url_that_is_sure_to_have_them() {
     }
 }
 
+#[test]
+fn a_damaged_data_file_is_not_offered_for_import() {
+    let mut cluster = healthy();
+    let (name, url) = pair("m1", "");
+    let metrics = "mainstay_journal_halted 1\nmainstay_data_file_damaged 1";
+    with_journal(&mut cluster, metrics).halt = Some(crate::JournalHalt::LostWrites { name, url });
+    let advice = format!("{:?}", examine(&cluster).findings);
+    assert!(advice.contains("import that file"), "{advice}");
+    assert!(!advice.contains("member/snap/db"), "{advice}");
+}
+
+#[test]
+fn different_limits_need_no_restart() {
+    for (flag, needs_restart) in [("limits-file", false), ("max-txn-ops", true)] {
+        let mut cluster = healthy();
+        for member in &mut cluster.members {
+            let settings = &mut member.host.as_mut().unwrap().settings;
+            settings.insert(flag.into(), member.id.0.to_string());
+        }
+        let finding = &examine(&cluster).findings[0];
+        assert_eq!(finding.check, "settings-differ");
+        assert_eq!(finding.steps[1].text.contains("restart"), needs_restart);
+    }
+}
+
 type Change = fn(&mut Cluster);
 
 /// Each case names a check, the expected severity, a phrase from the finding, and the change that causes it.
@@ -444,7 +469,10 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         "split",
         Severity::Error,
         "m1 refuses writes, because a recovery",
-        |c| c.members[0].host.as_mut().unwrap().fenced_for = Some(fence::Reason::Replaced(7)),
+        |c| {
+            c.members[0].host.as_mut().unwrap().fenced_for =
+                Some(fence::Reason::Replaced(types::ClusterId(7)))
+        },
     ),
     (
         "split",
@@ -453,7 +481,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         |c| {
             let rival = fence::Rival {
                 name: "m3".into(),
-                cluster_id: 7,
+                cluster_id: types::ClusterId(7),
                 revision: Some(types::Revision(9)),
                 is_listed: true,
                 ..Default::default()
@@ -484,7 +512,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
             &format!("{name}{{le=\"0.25\"}} 0\n{name}{{le=\"0.5\"}} 100\n{name}{{le=\"+Inf\"}} 100"),
         );
     }),
-    ("journal-snapshots", Severity::Warning, "1210 MiB", |c| {
+    ("journal-snapshots", Severity::Warning, "1.2 GiB", |c| {
         with_journal(c, "").log_bytes = 1210 << 20
     }),
     ("journal-database", Severity::Warning, "attention: x.", |c| {
@@ -753,7 +781,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
             "mainstay_backup_log_interval_seconds 60\nmainstay_backup_log_lag_seconds 600",
         )
     }),
-    ("log-held", Severity::Warning, "holding 640 MB", |c| {
+    ("log-held", Severity::Warning, "holding 610 MiB", |c| {
         with_backups(
             c,
             [0.0; 2],
@@ -963,13 +991,13 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         c.members[0].metrics =
             window("grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Range\"} 9000");
     }),
-    ("disk-free", Severity::Warning, "9216 MiB free in /data", |c| {
+    ("disk-free", Severity::Warning, "only 9 GiB free in /data", |c| {
         host(c).file_systems[0].free_bytes.part = 9 << 30
     }),
-    ("disk-free", Severity::Warning, "11264 MiB", |c| {
+    ("disk-free", Severity::Warning, "only 11 GiB", |c| {
         host(c).file_systems[0].data_file_bytes = 12 << 30
     }),
-    ("disk-free", Severity::Error, "1024 MiB", |c| {
+    ("disk-free", Severity::Error, "only 1 GiB", |c| {
         host(c).file_systems[0].free_bytes.part = 1 << 30
     }),
     ("disk-kind", Severity::Warning, "network file system", |c| {

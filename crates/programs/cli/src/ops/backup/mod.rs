@@ -160,7 +160,7 @@ impl Backups<'_> {
         }
         let records = location.replacements().ok()?.leading_to(self.archive.cluster_id);
         let mut older = location.clusters().ok()?;
-        older.retain(|id| records.iter().any(|record| record.old == *id));
+        older.retain(|id| records.iter().any(|record| record.old.0 == *id));
         let flags = Vec::from_iter(older.iter().map(|id| format!("--cluster-id={id:016x}"))).join(" or ");
         (!older.is_empty()).then(|| {
             format!("This cluster comes from a recovery. For the changes before it, run this command with {flags}.")

@@ -7,6 +7,7 @@ use std::io::{IsTerminal, stdin};
 use installation::Installation;
 use recovery::{Action, Answers, Files, Outcome, Plan, Recovery, Rejoin, Source};
 use serde_json::json;
+use types::ClusterId;
 
 use crate::Failure;
 use crate::context::Context;
@@ -196,7 +197,7 @@ impl Dialog<'_> {
                 .split_whitespace()
                 .map(str::to_owned)
                 .collect(),
-            cluster_id: u64::from_str_radix(cluster_id.trim(), 16).ok(),
+            cluster_id: u64::from_str_radix(cluster_id.trim(), 16).ok().map(ClusterId),
         })
     }
 

@@ -325,7 +325,7 @@ mod tests {
                 }),
                 _ => State::Running(Running {
                     id,
-                    cluster_id: (letter == 's').into(),
+                    cluster_id: types::ClusterId((letter == 's').into()),
                     leader: match letter {
                         'o' => MemberId::NONE,
                         'f' => id,

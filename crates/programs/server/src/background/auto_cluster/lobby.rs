@@ -260,7 +260,7 @@ impl Lobby<'_> {
         config.join = Some(Join {
             cluster_id: match &start {
                 Start::Found { .. } => state_machine::cluster_id(members.iter().map(|member| member.id)),
-                Start::Join(cluster) => cluster.cluster_id,
+                Start::Join(cluster) => cluster.cluster_id.0,
             },
             members: members.iter().map(stored).collect(),
         });

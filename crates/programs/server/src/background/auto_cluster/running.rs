@@ -18,6 +18,7 @@ use member::frontend::{PeerRequest, Reconfiguration};
 use member::{Fatal, Shared};
 use mutex::lock;
 use rafthttp::{Dialer, HttpResponse};
+use types::ClusterId;
 
 use super::record::Record;
 use super::{ListWatcher, Reasons, start_checks, wire};
@@ -270,7 +271,7 @@ impl Running {
             list: latest.list.clone(),
             note: latest.note.clone(),
             state: State::Running(auto_cluster::Running {
-                cluster_id: shared.cluster_id,
+                cluster_id: ClusterId(shared.cluster_id),
                 id: shared.member_id,
                 leader: raft.leader(),
                 is_ready: is_ready

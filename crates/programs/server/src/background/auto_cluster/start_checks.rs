@@ -44,7 +44,7 @@ pub(super) fn is_no_clone(
     let is_original = |report: &Report| {
         report.running().is_some_and(|other| {
             let expects_us = report.list.values().any(|url| *url == settings.url) || is_listed(&report.url);
-            other.cluster_id == shared.cluster_id && (other.id == shared.member_id || !expects_us)
+            other.cluster_id.0 == shared.cluster_id && (other.id == shared.member_id || !expects_us)
         })
     };
     let mut former = info

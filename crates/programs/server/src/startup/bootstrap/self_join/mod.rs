@@ -212,7 +212,7 @@ impl SelfJoin<'_> {
                 }];
                 config.new_cluster = false;
                 config.join = Some(Join {
-                    cluster_id: cluster.cluster_id,
+                    cluster_id: cluster.cluster_id.0,
                     members: cluster.members.iter().map(stored).collect(),
                 });
                 Ok(true)

@@ -52,20 +52,12 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Runs the check, either on the whole file or on the subtree at page `start`.
+    /// Checks the whole file.
     ///
     /// `unreached` holds the pages that the writer considers free or about to become free. If it is `None`, as for a
     /// read-only file, we use the freelist stored in the file instead, provided that there is one. `freelist` gives the
     /// pages that the stored freelist itself occupies.
-    pub(crate) fn run(
-        mut self,
-        start: Option<u64>,
-        unreached: Option<PageSet>,
-        freelist: Option<Run>,
-    ) -> Vec<Violation> {
-        if let Some(start) = start {
-            self.roots = vec![Link::unsealed(start)];
-        }
+    pub(crate) fn run(mut self, unreached: Option<PageSet>, freelist: Option<Run>) -> Vec<Violation> {
         self.stored_meta();
         let stored = match (unreached, self.meta.freelist) {
             (Some(unreached), _) => Some((unreached, freelist)),
@@ -89,7 +81,7 @@ impl<'a> Checker<'a> {
         }
         self.walk();
         if let Some((free, _)) = stored {
-            self.account(&free, start.is_none());
+            self.account(&free);
         }
         self.violations
     }
@@ -130,13 +122,12 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Checks that no page is both reachable and free. If the whole file was checked, also reports leaked pages, which
-    /// are neither.
-    fn account(&mut self, free: &PageSet, is_whole: bool) {
+    /// Checks that no page is both reachable and free, and that none has leaked by being neither.
+    fn account(&mut self, free: &PageSet) {
         for id in 2..self.meta.high_water {
             match (self.reached.contains(id), free.contains(id)) {
                 (true, true) => self.report(id, "reachable freed"),
-                (false, false) if is_whole => self.report(id, "unreachable unfreed"),
+                (false, false) => self.report(id, "unreachable unfreed"),
                 _ => {}
             }
         }

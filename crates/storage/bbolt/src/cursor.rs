@@ -109,17 +109,6 @@ impl Cursor {
             .is_some_and(|frame| frame.at < frame.page.len() && frame.page.is_bucket(frame.at))
     }
 
-    /// Returns a cursor over the nested bucket at the current position, or `None` if the cursor is not at a bucket.
-    pub fn bucket(&self) -> Result<Option<Cursor>, Error> {
-        let Some(leaf) = self.frames.last().filter(|_| self.is_at_bucket()) else {
-            return Ok(None);
-        };
-        let meta = &self.snapshot.pin.state.meta;
-        let (root, _) = (leaf.page.bucket(leaf.at, meta.high_water))
-            .map_err(|what| self.snapshot.pin.inner.pager.corrupt(meta.root.id, what))?;
-        Ok(Some(Cursor::new(self.snapshot.clone(), Some(root), self.wait)))
-    }
-
     fn go(&mut self, toward: Toward, forward: bool) -> Result<Option<(Bytes, Bytes)>, Error> {
         let Some(root) = &self.root else { return Ok(None) };
         let root = self.snapshot.root_page(root, self.wait)?;

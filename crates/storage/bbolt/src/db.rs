@@ -425,19 +425,18 @@ impl Db {
     /// elements out of bounds and wrong checksums. Commits wait until the check is done.
     #[must_use]
     pub fn check(&self) -> Vec<Violation> {
-        self.check_from(None, &mut |_| ())
+        self.check_with_progress(&mut |_| ())
     }
 
-    /// Like [`Db::check`], but limited to the subtree at page `start` if that is given. Calls `progress` with the size
-    /// in bytes of each page that it reads.
+    /// Like [`Db::check`], but calls `progress` with the size in bytes of each page that it reads.
     #[must_use]
-    pub fn check_from(&self, start: Option<u64>, progress: &mut dyn FnMut(u64)) -> Vec<Violation> {
+    pub fn check_with_progress(&self, progress: &mut dyn FnMut(u64)) -> Vec<Violation> {
         let writer = lock(&self.inner.writer);
         let snapshot = self.snapshot();
         let unreached =
             (!self.inner.options.read_only && !writer.free_pages_unknown).then(|| writer.space.unused());
         let checker = Checker::new(&self.inner.pager, snapshot.pin.state.meta, progress);
-        checker.run(start, unreached, writer.old_freelist)
+        checker.run(unreached, writer.old_freelist)
     }
 }
 

@@ -29,8 +29,8 @@
 //!
 //! A good place to start reading is `db`, which owns the file. Reads go through `snapshot` and `cursor`, which get
 //! their pages from `pager` and its `cache`. A commit builds new pages in `tree` and `node`, and allocates them from
-//! `space`. `shrink` makes the file smaller while it is in use, and `check` and `raw` serve the tools that inspect or
-//! repair a damaged file.
+//! `space`. `shrink` makes the file smaller while it is in use, `check` looks for damage, and `raw` lets tests
+//! cause some.
 //!
 //! Throughout the crate, a *state* is the content of the file after one commit, numbered by its transaction ID (txid).
 //! A *run* is a sequence of adjacent pages, such as a large page and its overflow pages.

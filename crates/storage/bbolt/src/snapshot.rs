@@ -217,9 +217,8 @@ impl Snapshot {
         usage::of(&self.pin.inner.pager, &self.pin.state.meta)
     }
 
-    /// A cursor over the top-level buckets. [`Cursor::bucket`] leads to their keys.
-    #[must_use]
-    pub fn top(&self, wait: Wait) -> Cursor {
+    /// A cursor over the top-level buckets.
+    fn top(&self, wait: Wait) -> Cursor {
         Cursor::new(
             self.clone(),
             Some(BucketRoot::Tree(self.pin.state.meta.root)),

@@ -30,8 +30,6 @@ pub struct BucketUsage {
     pub branches: PageUsage,
     /// The pages with keys and values.
     pub leaves: PageUsage,
-    /// The size of an inline bucket. Such a bucket has no pages of its own.
-    pub inline_bytes: Option<u64>,
 }
 
 /// Page and byte counts for either the branch pages or the leaf pages of a bucket.
@@ -69,7 +67,6 @@ pub(crate) fn of(pager: &Pager, meta: &Meta) -> Result<Vec<BucketUsage>, Error> 
             BucketRoot::Inline(page) => {
                 found[at].keys = page.len() as u64;
                 found[at].levels = 1;
-                found[at].inline_bytes = Some(page.used() as u64);
             }
             BucketRoot::Tree(root) => {
                 inner = tree(pager, meta, root, &mut reached, &mut found[at])?;

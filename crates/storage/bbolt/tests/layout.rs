@@ -1,6 +1,6 @@
 //! Tests at the level of single pages, using hand-built files and inspecting the pages that commits produce.
 
-use bbolt::raw::{Content, PageError, PageKind, RawFile, RawMeta};
+use bbolt::raw::{PageKind, RawFile, RawMeta};
 use bbolt::{Batch, BucketUsage, Db, Error, Options, Shrink, Wait};
 use disk::mem::MemDisk;
 use disk::{Disk, Open};
@@ -127,7 +127,7 @@ fn the_check_names_each_kind_of_damage() {
     }
     let disk = file("leaf a, free 0");
     let db = open(&disk).unwrap();
-    assert_eq!(db.check_from(Some(3), &mut |_| {}), []);
+    assert_eq!(db.check(), []);
     disk.flip(PATH.as_ref(), 1024 + 72, 1).unwrap();
     assert_eq!(db.check()[0].page, 1);
 }
@@ -185,9 +185,7 @@ fn a_freelist_is_read_in_both_forms_up_to_a_full_page() {
     for (head, count) in [("126", 126), ("65535 125", 125)] {
         let (disk, expected) = (with(head, count), Vec::from_iter(5..5 + count));
         assert_eq!(open(&disk).unwrap().snapshot().free_pages().unwrap(), expected);
-        assert_eq!(raw(&disk).page(4).unwrap().free_pages().unwrap(), expected);
     }
-    assert!(raw(&with("127", 126)).page(4).unwrap().free_pages().is_err());
     let misplaced = with("0", 0);
     misplaced.flip(PATH.as_ref(), 4 * 1024, 1).unwrap();
     for disk in [with("127", 126), with("1 4", 0), with("2 5", 1), misplaced] {
@@ -219,9 +217,6 @@ fn the_usage_counts_the_pages_of_each_bucket() {
         (snapshot.size_in_use(), snapshot.size_occupied(), db.page_size()),
         (7168, Some(7168), 1024)
     );
-    let mut cursor = snapshot.cursor(b"b", Wait::Block).unwrap();
-    cursor.last().unwrap();
-    assert_eq!(cursor.bucket().unwrap().unwrap().first().unwrap().unwrap().0, "x");
     assert_eq!(
         write(&open(&MemDisk::new()).unwrap(), [1], Some(2500))
             .leaves
@@ -238,37 +233,17 @@ fn the_usage_counts_the_pages_of_each_bucket() {
 }
 
 #[test]
-fn raw_pages_show_their_elements_and_stay_within_the_file() {
+fn raw_pages_show_their_kind_and_stay_within_the_file() {
     let disk = file("branch a=4, leaf a");
     let file = raw(&disk);
-    let [top, branch, mut leaf] = [2, 3, 4].map(|id| file.page(id).unwrap());
-    assert!(matches!(
-        top.element(0).unwrap().content,
-        Content::Bucket { root: 3, .. }
-    ));
-    assert_eq!(branch.element(0).unwrap().key, b"a");
-    assert_eq!(leaf.element(0).unwrap().content, Content::Value(&[0; 16]));
-    assert!(leaf.element(62).is_ok() && leaf.element(63).is_err());
+    assert_eq!(file.pages(), 5);
+    assert_eq!(file.header(3).unwrap().kind, PageKind::Branch);
+    assert_eq!(file.header(4).unwrap().kind, PageKind::Leaf);
+    assert!(file.header(5).is_err());
+    let meta = file.first(0).unwrap();
+    let leaf = file.first(4).unwrap();
     assert_eq!(
-        (file.pages(), file.header(3).unwrap().kind.to_string()),
-        (5, "branch".into())
-    );
-    for id in [3, 4, 5, 9] {
-        leaf.set_id(id);
-        assert_eq!(file.write(&leaf).is_ok(), id < 5);
-    }
-    assert_eq!(file.header(3).unwrap().kind, PageKind::Leaf);
-    for id in [3, 4] {
-        disk.flip(PATH.as_ref(), id * 1024 + 12, 1).unwrap();
-    }
-    assert!(matches!(file.page(4), Err(PageError::Overflow { .. })));
-    let mut long = file.page(3).unwrap();
-    file.write(&long).unwrap();
-    long.set_id(4);
-    assert!(file.write(&long).is_err());
-    let meta = file.page(0).unwrap();
-    assert_eq!(
-        [meta.bytes(), &meta.bytes()[..19], leaf.bytes()].map(bbolt::is_meta_page),
+        [&meta[..], &meta[..19], &leaf[..]].map(bbolt::is_meta_page),
         [true, false, false]
     );
 }
@@ -285,9 +260,8 @@ fn the_page_size_is_found_in_a_file_with_damaged_meta_pages() {
 }
 
 #[test]
-fn a_stored_freelist_and_a_copy_with_a_batch_are_the_next_commits() {
-    let disk = file("leaf a");
-    bbolt::raw::store_freelist(&disk.shared(), PATH.as_ref()).unwrap();
+fn a_copy_with_a_batch_is_the_next_commit_of_a_file_with_a_stored_freelist() {
+    let disk = file("leaf a, free 0");
     let db = open(&disk).unwrap();
     assert!(db.snapshot().stream().is_written());
     let (mut stream, copy) = (db.stream_with(&put("c")).unwrap(), MemDisk::new());
@@ -298,7 +272,7 @@ fn a_stored_freelist_and_a_copy_with_a_batch_are_the_next_commits() {
         .unwrap();
     let copy = open(&copy).unwrap();
     common::assert_sound(&copy, "the copy");
-    assert_eq!([db, copy].map(|db| db.snapshot().txid()), [6, 7]);
+    assert_eq!([db, copy].map(|db| db.snapshot().txid()), [5, 6]);
 }
 
 #[test]

@@ -76,11 +76,37 @@ pub(crate) fn gaps(cluster: &Cluster<'_>) -> Vec<Value> {
 /// Summarizes a snapshot file for comparison, and then deletes it. Returns the file's key-value hash, and a list of its
 /// revisions, leases, users and members.
 fn content(cluster: &Cluster<'_>, file: &str) -> [String; 2] {
-    let rows = ["key", "lease", "authUsers", "members", "members_removed"]
-        .map(|bucket| check(cluster, &format!("utl bbolt keys {file} {bucket}"), 0));
+    let path = cluster.members[0].dir.join(file);
+    let rows =
+        ["key", "lease", "authUsers", "members", "members_removed"].map(|bucket| keys_in(&path, bucket));
     let hash = check(cluster, &format!("utl hashkv {file}"), 0);
-    fs::remove_file(cluster.members[0].dir.join(file)).expect("the file");
+    fs::remove_file(path).expect("the file");
     [hash, rows.join("-")]
+}
+
+/// The keys of one bucket in a data file, one on each line.
+fn keys_in(path: &std::path::Path, bucket: &str) -> String {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = bbolt::Db::open(&disk::RealDisk::shared(), path, options).expect("a data file");
+    let snapshot = db.snapshot();
+    let buckets = snapshot.buckets(bbolt::Wait::Block).expect("the buckets");
+    assert!(
+        buckets.iter().any(|name| name == bucket.as_bytes()),
+        "no bucket {bucket}"
+    );
+    let mut cursor = snapshot
+        .cursor(bucket.as_bytes(), bbolt::Wait::Block)
+        .expect("a cursor");
+    let mut keys = String::new();
+    let mut row = cursor.first().expect("a readable page");
+    while let Some((key, _)) = row {
+        keys += &format!("{key:?}\n");
+        row = cursor.next().expect("a readable page");
+    }
+    keys
 }
 
 fn expect_present_state(cluster: &Cluster<'_>) {

@@ -3,7 +3,6 @@
 //! The larger commands are in the submodules.
 
 pub(crate) mod check;
-mod data_file;
 mod inspect;
 mod migrate;
 pub(crate) mod restore;
@@ -25,7 +24,7 @@ use types::Revision;
 use crate::completion::COMPLETION;
 use crate::flags::{Command, Flag, Kind, Parsed, WRITE_OUT, command, flag, text_flag};
 use crate::progress::Progress;
-use crate::text::{bytes, duration};
+use crate::text::{duration, human_bytes};
 use crate::{Cause, EXIT_BAD_FEATURE, EXIT_ERROR, Failure, json, log, table};
 
 pub(crate) const FLAGS: &[Flag] = &[
@@ -46,26 +45,6 @@ pub(crate) const COMMANDS: &[Command] = &[
     restore::RESTORE,
     HASHKV,
     migrate::MIGRATE,
-    data_file::CHECK,
-    data_file::INFO,
-    data_file::STATS,
-    data_file::PAGES,
-    data_file::PAGE,
-    data_file::PAGE_ITEM,
-    data_file::DUMP,
-    data_file::BUCKETS,
-    data_file::KEYS,
-    data_file::GET,
-    data_file::INSPECT,
-    data_file::COMPACT,
-    data_file::REVERT_META,
-    data_file::COPY_PAGE,
-    data_file::CLEAR_PAGE,
-    data_file::CLEAR_ELEMENTS,
-    data_file::ABANDON_FREELIST,
-    data_file::REBUILD_FREELIST,
-    data_file::VALIDATE_META,
-    data_file::UPDATE_META,
     COMPLETION,
     VERSION,
 ];
@@ -108,7 +87,6 @@ pub(crate) fn execute(program: &str, parsed: &Parsed) -> Result<(), Failure> {
         ["migrate"] => migrate::migrate(parsed),
         ["check"] => check::check(parsed),
         ["inspect"] => inspect::inspect(parsed),
-        ["bbolt", words @ ..] => data_file::run(words, parsed),
         path => Err(failed(format!("no command {path:?}"))),
     };
     done.map_err(|failure| failure.with_help(program, &parsed.command))
@@ -156,19 +134,11 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 /// is 0.
 fn open_waiting(parsed: &Parsed, path: &Path, options: Options) -> Result<Db, Failure> {
     let disk: Arc<dyn Disk> = RealDisk::shared();
-    wait_for_lock(parsed, || Db::open(&disk, path, options.clone()))
-}
-
-/// Repeats an attempt while another process has locked the file.
-fn wait_for_lock<T>(
-    parsed: &Parsed,
-    mut attempt: impl FnMut() -> Result<T, bbolt::Error>,
-) -> Result<T, Failure> {
     let start = Instant::now();
     let timeout = parsed.duration("timeout");
     let mut has_waited = false;
     loop {
-        match attempt() {
+        match Db::open(&disk, path, options.clone()) {
             Err(bbolt::Error::Locked { file })
                 if timeout.is_zero() || start.elapsed() + LOCK_PAUSE < timeout =>
             {
@@ -253,7 +223,7 @@ fn status(parsed: &Parsed) -> Result<(), Failure> {
             ("hash", format!("{:x}", found.hash)),
             ("revision", found.revision.to_string()),
             ("total keys", found.keys.to_string()),
-            ("total size", bytes(size)),
+            ("total size", human_bytes(size)),
             ("version", version.clone()),
         ],
         &[
@@ -353,9 +323,9 @@ fn defrag_dir(parsed: &Parsed, dir: &Path) -> Result<(), Failure> {
         &[
             ("path", json!(path.display().to_string())),
             ("current-db-size-bytes", json!(before.0)),
-            ("current-db-size", json!(bytes(before.0))),
+            ("current-db-size", json!(human_bytes(before.0))),
             ("current-db-size-in-use-bytes", json!(before.1)),
-            ("current-db-size-in-use", json!(bytes(before.1))),
+            ("current-db-size-in-use", json!(human_bytes(before.1))),
         ],
     );
     let copy = snap_dir.join(format!("db.tmp.{}", std::process::id()));
@@ -385,13 +355,13 @@ fn defrag_dir(parsed: &Parsed, dir: &Path) -> Result<(), Failure> {
                 json!(after.0 as i64 - before.0 as i64),
             ),
             ("current-db-size-bytes", json!(after.0)),
-            ("current-db-size", json!(bytes(after.0))),
+            ("current-db-size", json!(human_bytes(after.0))),
             (
                 "current-db-size-in-use-bytes-diff",
                 json!(after.1 as i64 - before.1 as i64),
             ),
             ("current-db-size-in-use-bytes", json!(after.1)),
-            ("current-db-size-in-use", json!(bytes(after.1))),
+            ("current-db-size-in-use", json!(human_bytes(after.1))),
             ("took", json!(duration(start.elapsed()))),
         ],
     );

@@ -9,7 +9,6 @@ pub struct ConsoleSettings {
     pub reveal: bool,
     pub metrics: bool,
     pub label: String,
-    pub color: String,
     pub mask_prefixes: Vec<String>,
     pub mask_fields: Vec<String>,
     pub insecure_sign_in: bool,

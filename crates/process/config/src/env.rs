@@ -5,8 +5,8 @@ use gocompat::quote;
 
 use super::flags::Target;
 use super::secrets::{HIDDEN, shown_value};
-use super::table::DROPPED;
-use super::value;
+use super::table::{DROPPED, Refusal};
+use super::value::{self, Value};
 use super::{ConfigError, Given, Notice};
 
 /// The name of the environment variable for a flag, such as `ETCD_DATA_DIR` for `data-dir`.
@@ -74,21 +74,54 @@ pub fn apply(
     failure.map_or(Ok(()), |text| Err(ConfigError::Invalid(text)))
 }
 
-/// Fails if any source sets one of our own flags that no longer exists.
-pub(super) fn refuse_dropped(given: &Given) -> Result<(), String> {
-    match DROPPED.iter().find(|(name, _, _)| given.get(name).is_some()) {
-        Some((name, _, advice)) => Err(format!(
-            "--{name} ({}) was removed in Mainstay 2.0, so take it out of the settings. {advice}",
-            variable(name)
-        )),
-        None => Ok(()),
+/// Warns of each setting that is one of our removed flags, or fails if ignoring it would be unsafe.
+pub(super) fn check_dropped(given: &Given, notices: &mut Vec<Notice>) -> Result<(), String> {
+    for flag in DROPPED {
+        let Some(value) = given.get(flag.name) else {
+            continue;
+        };
+        let text = format!(
+            "--{} ({}) was removed in Mainstay 2.0, so take it out of the settings. {}",
+            flag.name,
+            variable(flag.name),
+            flag.advice
+        );
+        match flag.refusal {
+            Refusal::Always => return Err(text),
+            Refusal::IfSetTo(refused) if *value == Value::Bool(refused) => return Err(text),
+            Refusal::IfSetTo(_) | Refusal::Never => notices.push(Notice::warn(&text)),
+        }
     }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::value::Value;
     use super::*;
+
+    #[test]
+    fn a_removed_flag_only_stops_a_start_if_it_cannot_be_ignored() {
+        for (arg, starts) in [
+            ("--auto-shrink=false", true),
+            ("--console-color=red", true),
+            ("--auto-restore=false", true),
+            ("--auto-restore", false),
+            ("--auto-compaction-guard", true),
+            ("--auto-compaction-guard=false", false),
+            ("--auto-restore-key-file=key", false),
+        ] {
+            let sources = crate::Sources {
+                args: &[arg.to_owned()],
+                env: &[],
+                read_file: &|_| Err(std::io::ErrorKind::NotFound.into()),
+                default_host: &|| None,
+            };
+            let mut notices = Vec::new();
+            assert_eq!(crate::load(&sources, &mut notices).is_ok(), starts, "{arg}");
+            let warns = notices.iter().any(|notice| notice.text.contains("was removed"));
+            assert_eq!(warns, starts, "{arg}");
+        }
+    }
 
     fn env(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
         pairs

@@ -31,9 +31,9 @@ pub struct Target {
 impl Target {
     /// Finds a flag of 3.7 or of an older release.
     pub fn find(name: &str) -> Option<Target> {
-        let dropped = DROPPED.iter().find(|(old, _, _)| *old == name);
+        let dropped = DROPPED.iter().find(|flag| flag.name == name);
         let current = table::find(name).map(|flag| (flag.name, flag.kind));
-        if let Some((name, kind)) = current.or(dropped.map(|(name, kind, _)| (*name, *kind))) {
+        if let Some((name, kind)) = current.or(dropped.map(|flag| (flag.name, flag.kind))) {
             return Some(Target {
                 name,
                 kind,
@@ -51,7 +51,7 @@ impl Target {
     /// The names of all flags, old ones included.
     pub fn all() -> impl Iterator<Item = &'static str> {
         let retired = RETIRED.iter().map(|(name, _, _)| *name);
-        let dropped = DROPPED.iter().map(|(name, _, _)| *name);
+        let dropped = DROPPED.iter().map(|flag| flag.name);
         dropped.chain(FLAGS.iter().map(|flag| flag.name)).chain(retired)
     }
 

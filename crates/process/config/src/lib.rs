@@ -131,7 +131,6 @@ pub struct Config {
     pub host_whitelist: Vec<String>,
     pub data_check_interval: Duration,
     pub auto_repair_limit: usize,
-    pub auto_shrink: bool,
     pub auto_disarm: bool,
     pub serve_before_ready: bool,
     pub quota_guard: bool,
@@ -435,7 +434,7 @@ fn read_sources(
             );
         }
     }
-    env::refuse_dropped(&given).map_err(ConfigError::Invalid)?;
+    env::check_dropped(&given, notices).map_err(ConfigError::Invalid)?;
     flags::set_replacements(&mut given, notices);
     let journal = journal::fill_in(&mut given, sources)?;
     let auto_cluster = auto_cluster::fill_in(&mut given, sources, notices)?;

@@ -22,87 +22,131 @@ pub(crate) fn check(
     sources: &Sources<'_>,
     list: ListDir<'_>,
 ) -> Result<(), String> {
-    let or = |flag, default: String| {
-        Some(text(given, flag))
-            .filter(|text| !text.is_empty())
-            .unwrap_or(default)
-    };
-    let names = |dir: &str| list(Path::new(dir)).unwrap_or_default();
-    let has = |dir: String, name: &str| names(&dir).iter().any(|other| other == name);
-    let was_in_mode = |dir: &str| {
-        names(&format!("{dir}/member"))
-            .iter()
-            .any(|name| name.starts_with("auto-cluster."))
-    };
-    let has_data = |dir: &str| {
-        let is_segment = |name: &String| name.ends_with(".wal");
-        has(format!("{dir}/member/snap"), "db")
-            || names(&or("wal-dir", format!("{dir}/member/wal")))
-                .iter()
-                .any(is_segment)
-    };
-    let missing = |dir: &str| {
-        let derived = (sources.read_file)(&format!("{dir}/{DERIVED_FILE}")).unwrap_or_default();
-        let is_missing = |line: &&str| {
-            DERIVED
-                .iter()
-                .any(|flag| line.starts_with(&format!("--{flag}=")) && !is_set(given, flag))
-        };
-        derived
-            .lines()
-            .filter(is_missing)
-            .map(|line| format!(" {line}"))
-            .collect::<String>()
-    };
-    let own = or("data-dir", format!("{}.etcd", or("name", "default".to_owned())));
-    // The default directories for other names, if this start would create a default directory of its own.
-    let is_new = !is_set(given, "data-dir") && !has(own.clone(), "member");
-    let mut others = if is_new { names(".") } else { Vec::new() };
-    others.retain(|dir| dir.ends_with(".etcd"));
-    others.sort();
-    let elsewhere = |dir: &str, how: &str, more: &str| {
-        Err(format!(
-            "{dir} belongs to a member that ran {how} --auto-cluster, but these settings would start without data in \
-             {own}. To start a new member, add --data-dir={own}. To continue as that member, add --data-dir={dir}{more}"
-        ))
-    };
-    if let Some(mode) = mode {
-        // Other members of the list, or former ones, may run in the same working directory.
-        let is_listed = |dir: &str| mode.list.keys().any(|name| dir == format!("{name}.etcd"));
-        let found = others
-            .iter()
-            .find(|dir| has_data(dir) && (*dir == "default.etcd" || !was_in_mode(dir)) && !is_listed(dir));
-        return found.map_or(Ok(()), |dir| elsewhere(dir, "without", ""));
+    let start = Start { given, sources, list };
+    match mode {
+        Some(mode) => start.check_in_mode(mode),
+        None => start.check_outside_mode(),
     }
-    if has_data(&own) {
-        // A forced cluster has no peers to miss.
-        let missing = missing(&own);
-        let is_forced = given.get("force-new-cluster") == Some(&Value::Bool(true));
-        return match missing.is_empty() || is_forced {
-            true => Ok(()),
-            false => Err(format!(
+}
+
+/// A member that is about to start, and the directories around it.
+struct Start<'a> {
+    given: &'a Given,
+    sources: &'a Sources<'a>,
+    list: ListDir<'a>,
+}
+
+impl Start<'_> {
+    fn check_in_mode(&self, mode: &AutoCluster) -> Result<(), String> {
+        for dir in self.other_default_dirs() {
+            // Other members of the list, or former ones, may run in the same working directory.
+            let is_listed = mode.list.keys().any(|name| dir == format!("{name}.etcd"));
+            let may_be_ours = dir == "default.etcd" || !self.was_in_mode(&dir);
+            if may_be_ours && !is_listed && self.has_data(&dir) {
+                return Err(self.data_is_elsewhere(&dir, "without"));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_outside_mode(&self) -> Result<(), String> {
+        let given = self.given;
+        let own = self.data_dir();
+        if self.has_data(&own) {
+            let missing = self.missing_flags(&own);
+            // A forced cluster has no peers to miss.
+            let is_forced = given.get("force-new-cluster") == Some(&Value::Bool(true));
+            if missing.is_empty() || is_forced {
+                return Ok(());
+            }
+            return Err(format!(
                 "the member in {own} has taken some of its settings from --auto-cluster. Set --auto-cluster again or, \
                  to leave that mode, add{missing}"
-            )),
+            ));
+        }
+        if is_set(given, "join") || text(given, "initial-cluster-state") == "existing" {
+            return Ok(());
+        }
+        if self.was_in_mode(&own) {
+            return Err(format!(
+                "the member in {own} was still waiting for its cluster's data, and would start an empty cluster without \
+                 --auto-cluster. Set --auto-cluster again, or use --join. If you want an empty cluster, choose another --data-dir"
+            ));
+        }
+        let others = self.other_default_dirs();
+        let Some(dir) = others.iter().find(|dir| self.was_in_mode(dir)) else {
+            return Ok(());
         };
+        let mut missing = self.missing_flags(dir);
+        if !is_set(given, "name") && !missing.contains(" --name=") {
+            missing += &format!(" --name={}", dir.trim_end_matches(".etcd"));
+        }
+        Err(self.data_is_elsewhere(dir, "with") + &missing)
     }
-    if is_set(given, "join") || text(given, "initial-cluster-state") == "existing" {
-        return Ok(());
+
+    /// The refusal for a start that would overlook `dir`. It ends in a flag, so that more flags can be appended.
+    fn data_is_elsewhere(&self, dir: &str, with_or_without: &str) -> String {
+        let own = self.data_dir();
+        format!(
+            "{dir} belongs to a member that ran {with_or_without} --auto-cluster, but these settings would start without data in \
+             {own}. To start a new member, add --data-dir={own}. To continue as that member, add --data-dir={dir}"
+        )
     }
-    if was_in_mode(&own) {
-        return Err(format!(
-            "the member in {own} was still waiting for its cluster's data, and would start an empty cluster without \
-             --auto-cluster. Set --auto-cluster again, or use --join. If you want an empty cluster, choose another --data-dir"
-        ));
+
+    /// The flags that the mode derived for the member in `dir` and that aren't set now, each after a space.
+    fn missing_flags(&self, dir: &str) -> String {
+        let derived = (self.sources.read_file)(&format!("{dir}/{DERIVED_FILE}")).unwrap_or_default();
+        let mut missing = String::new();
+        for line in derived.lines() {
+            let flag = DERIVED
+                .iter()
+                .find(|flag| line.starts_with(&format!("--{flag}=")));
+            if flag.is_some_and(|flag| !is_set(self.given, flag)) {
+                missing += &format!(" {line}");
+            }
+        }
+        missing
     }
-    let Some(dir) = others.iter().find(|dir| was_in_mode(dir)) else {
-        return Ok(());
-    };
-    let mut more = missing(dir);
-    if !is_set(given, "name") && !more.contains(" --name=") {
-        more += &format!(" --name={}", dir.trim_end_matches(".etcd"));
+
+    /// The default directories for other names, if this start would create a default directory of its own.
+    fn other_default_dirs(&self) -> Vec<String> {
+        if is_set(self.given, "data-dir") || self.contains(&self.data_dir(), "member") {
+            return Vec::new();
+        }
+        let mut dirs = self.names_in(".");
+        dirs.retain(|dir| dir.ends_with(".etcd"));
+        dirs.sort();
+        dirs
     }
-    elsewhere(dir, "with", &more)
+
+    fn data_dir(&self) -> String {
+        let name = self.setting_or("name", "default".to_owned());
+        self.setting_or("data-dir", format!("{name}.etcd"))
+    }
+
+    fn has_data(&self, dir: &str) -> bool {
+        let wal_dir = self.setting_or("wal-dir", format!("{dir}/member/wal"));
+        let has_wal = self.names_in(&wal_dir).iter().any(|name| name.ends_with(".wal"));
+        has_wal || self.contains(&format!("{dir}/member/snap"), "db")
+    }
+
+    fn was_in_mode(&self, dir: &str) -> bool {
+        let names = self.names_in(&format!("{dir}/member"));
+        names.iter().any(|name| name.starts_with("auto-cluster."))
+    }
+
+    fn setting_or(&self, flag: &'static str, default: String) -> String {
+        let value = text(self.given, flag);
+        if value.is_empty() { default } else { value }
+    }
+
+    fn contains(&self, dir: &str, name: &str) -> bool {
+        self.names_in(dir).iter().any(|other| other == name)
+    }
+
+    fn names_in(&self, dir: &str) -> Vec<String> {
+        (self.list)(Path::new(dir)).unwrap_or_default()
+    }
 }
 
 #[cfg(test)]

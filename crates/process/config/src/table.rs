@@ -40,15 +40,44 @@ pub fn find(name: &str) -> Option<&'static Flag> {
     FLAGS.iter().find(|flag| flag.name == name)
 }
 
-/// Mainstay's own flags that have been removed, each with its syntax and with what to do instead.
+/// One of Mainstay's own flags that has been removed.
+pub struct Dropped {
+    pub name: &'static str,
+    pub kind: Kind,
+    pub refusal: Refusal,
+    /// What to do instead.
+    pub advice: &'static str,
+}
+
+/// When a removed flag keeps the member from starting. A warning is easily missed, so it isn't enough if the operator
+/// relies on the value to keep or restore data.
+#[derive(Clone, Copy)]
+pub enum Refusal {
+    Never,
+    IfSetTo(bool),
+    Always,
+}
+
+const fn dropped(name: &'static str, kind: Kind, refusal: Refusal, advice: &'static str) -> Dropped {
+    Dropped {
+        name,
+        kind,
+        refusal,
+        advice,
+    }
+}
+
+/// The flags that version 1.2 had and this one lacks.
 #[rustfmt::skip]
-pub const DROPPED: &[(&str, Kind, &str)] = &[
-    ("auto-compaction-guard", BOOL, "Use --quota-guard instead"),
-    ("auto-compaction-when-full", BOOL, "Outside Kubernetes, use --auto-compaction-retention to keep history from filling the store"),
-    ("quota-reserve", BOOL, "Use --quota-guard instead"),
-    ("auto-restore", BOOL, "Members that have lost all their disks now wait until you run 'mainstay recover' beside one of them"),
-    ("auto-restore-key-file", TEXT, "Use --backup-key-file instead"),
-    ("backup-compress", BOOL, "Backups are always compressed, and 'mainstay backup snapshot' or 'zstd -d' gives you a plain snapshot"),
+pub const DROPPED: &[Dropped] = &[
+    dropped("auto-compaction-guard", BOOL, Refusal::IfSetTo(false), "Use --quota-guard instead"),
+    dropped("auto-compaction-when-full", BOOL, Refusal::Always, "Outside Kubernetes, use --auto-compaction-retention to keep history from filling the store"),
+    dropped("quota-reserve", BOOL, Refusal::IfSetTo(false), "Use --quota-guard instead"),
+    dropped("auto-restore", BOOL, Refusal::IfSetTo(true), "Members that have lost all their disks now wait until you run 'mainstay recover' beside one of them"),
+    dropped("auto-restore-key-file", TEXT, Refusal::Always, "Use --backup-key-file instead"),
+    dropped("auto-shrink", BOOL, Refusal::Never, "The data file always shrinks in the background when more than half of it is free"),
+    dropped("backup-compress", BOOL, Refusal::IfSetTo(false), "Backups are always compressed, and 'mainstay backup snapshot' or 'zstd -d' gives you a plain snapshot"),
+    dropped("console-color", TEXT, Refusal::Never, "The text of --console-label tells clusters apart"),
 ];
 
 /// The replacement for a flag of 3.5 or 3.6 that 3.7 does not have.
@@ -416,10 +445,9 @@ const MONITORING: [Flag; 17] = section("Monitoring", [
 ]);
 
 #[rustfmt::skip]
-const CONSOLE: [Flag; 8] = section("Console", [
+const CONSOLE: [Flag; 7] = section("Console", [
     ("console", Kind::OneOf(&["read-only", "read-write", "off"]), "read-only", USED, "Mode of the web console, which is served at /console/ on the client URLs: read-only, read-write or off."),
     ("console-label", TEXT, "", USED, "Label to show at the top of every console page, such as PRODUCTION."),
-    ("console-color", Kind::OneOf(&["gray", "red", "orange", "green", "blue", "purple"]), "gray", USED, "Colour of --console-label: gray, red, orange, green, blue or purple."),
     ("console-reveal", BOOL, "false", USED, "Let console users reveal masked values of keys that they may read. Each use is logged."),
     ("console-metrics", BOOL, "false", USED, "Add the largest and busiest key prefixes and users to /metrics. Note that /metrics can be read without a login."),
     ("console-mask-prefixes", Kind::List, "", USED, "Additional key prefixes whose values the console masks, separated by commas."),
@@ -428,7 +456,7 @@ const CONSOLE: [Flag; 8] = section("Console", [
 ]);
 
 #[rustfmt::skip]
-const FEATURES: [Flag; 26] = section("Features", [
+const FEATURES: [Flag; 25] = section("Features", [
     ("corrupt-check-time", SPAN, "0s", USED, "How often to check that all members have the same data. 0 turns the check off."),
     ("compact-hash-check-time", SPAN, "1m0s", USED, "How often to compare the members' compaction hashes, if the CompactHashCheck feature gate is on."),
     ("compaction-batch-limit", INT, "0", USED, "Maximum number of revisions that a compaction deletes in one batch. 0 means 1000."),
@@ -438,7 +466,6 @@ const FEATURES: [Flag; 26] = section("Features", [
     ("bootstrap-defrag-threshold-megabytes", UINT, "0", USED, "Defragment the data file at startup if that would free at least this many megabytes. 0 turns this off."),
     ("data-check-interval", SPAN, "24h0m0s", USED, "How often to read the whole data file in search of damage, and to compare the data with the other members. 0 turns both off."),
     ("auto-repair-limit", UINT, "2", USED, "How many times a day the member may replace its damaged data file by itself. 0 leaves all repairs to the operator."),
-    ("auto-shrink", BOOL, "true", USED, "Shrink the data file in the background when more than half of it is free."),
     ("auto-disarm", BOOL, "true", USED, "Clear a NOSPACE alarm once usage has stayed below 90% of the quota for 10 seconds. Also clear alarms left by a removed member or a restored snapshot."),
     ("quota-guard", BOOL, "true", USED, "Keep a store that Kubernetes uses from filling up, by discarding history and by refusing new objects of its large resources. It only acts if all voters run Mainstay and have it on."),
     ("audit-log", TEXT, "", USED, "Write a line of JSON for each change, login, refusal and administrative action to this file, or to 'stdout', 'stderr' or 'systemd/journal'. --enable-log-rotation rotates the file."),

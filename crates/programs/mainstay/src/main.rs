@@ -28,7 +28,7 @@ use signal_hook::consts::{SIGALRM, SIGUSR1, SIGUSR2, SIGXFSZ};
 const EXAMPLES: &str = "  mainstay                      Run a member on localhost:2379
   mainstay put greeting hello   Write a key (in another terminal)
   mainstay get greeting         Read it back
-  mainstay undo app/            Bring back the keys last deleted under app/
+  mainstay undo app/ --prefix   Bring back the keys last deleted under app/
 
 'mainstay COMMAND --help' describes a command, and 'mainstay options' lists the
 options for connecting. Through a link named etcd, etcdctl or etcdutl, the
@@ -51,7 +51,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
             ("tree", "Show the keys under a prefix as a tree"),
             ("watch", "Print changes as they happen"),
             ("txn", "Run a transaction"),
-            ("export", "Save the keys under a prefix as JSON or YAML"),
+            ("export", "Save keys as JSON or YAML"),
             ("import", "Write the keys from such a file"),
         ],
     ),
@@ -81,7 +81,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
     (
         "Back up and recover",
         &[
-            ("backup", "Create, verify and read backups"),
+            ("backup", "Create, list and verify backups"),
             ("recover", "Recover from quorum loss, or restore a backup"),
             ("rejoin", "Set a member's data aside, so that it can join anew"),
             ("repair", "Repair a member's damaged data file"),
@@ -267,9 +267,7 @@ fn explain(args: &[String]) -> ExitCode {
         .iter()
         .chain(cli::SYNONYMS)
         .filter(|(word, _)| *word == args[0]);
-    let mut tips: Vec<StyledStr> = meant
-        .map(|(_, part)| format!("use 'mainstay {part}'").into())
-        .collect();
+    let mut tips: Vec<StyledStr> = meant.map(|(_, command)| suggestion(command).into()).collect();
     if tips.is_empty() && parts.find_subcommand(&args[0]).is_none() {
         let groups = parts
             .get_subcommands()
@@ -305,6 +303,15 @@ fn explain(args: &[String]) -> ExitCode {
             // `main` has already dispatched all other subcommands.
             _ => ExitCode::SUCCESS,
         },
+    }
+}
+
+/// Suggests a command together with its summary, so that the user can choose if there are several.
+fn suggestion(command: &str) -> String {
+    let mut commands = TASKS.iter().flat_map(|(_, commands)| *commands);
+    match commands.find(|(name, _)| *name == command) {
+        Some((_, summary)) => format!("use 'mainstay {command}': {summary}"),
+        None => format!("use 'mainstay {command}'"),
     }
 }
 

@@ -307,6 +307,7 @@ impl Context {
         let mut best = self.connect_to(self.endpoints()).await?;
         let mut fitness = self.fitness(&best).await;
         let mut untried = self.endpoints_after(&best);
+        // The last one is `best` itself.
         untried.pop();
         while fitness != Fitness::Serves && !untried.is_empty() {
             let config = self.config(untried.clone());
@@ -317,7 +318,8 @@ impl Context {
             untried.retain(|endpoint| endpoint != other.endpoint());
             let other_fitness = self.fitness(&other).await;
             if other_fitness > fitness {
-                (best, fitness) = (other, other_fitness);
+                best = other;
+                fitness = other_fitness;
             }
         }
         Ok(best)
@@ -357,15 +359,7 @@ impl Context {
                 // Print the reason for the failed connection now, because the retries may go on until the command times
                 // out.
                 Err(client::Error::TimedOut { last }) => {
-                    let hint = match self.parsed.given("endpoints") {
-                        true => "",
-                        false if std::net::TcpStream::connect(DEV_ENDPOINT).is_ok() => {
-                            ". The second member of 'mainstay dev' runs: try --endpoints=localhost:22379"
-                        }
-                        false => {
-                            ". If no server runs there, 'mainstay' starts one with the data in ./default.etcd"
-                        }
-                    };
+                    let hint = self.connection_hint();
                     note!("{last}; trying again for {}{hint}", duration(span));
                 }
                 connected => return Ok(connected?),
@@ -377,6 +371,19 @@ impl Context {
             Some(Identity::User(..)) if failure.cause == Cause::TimedOut => login_timed_out(),
             _ => failure,
         })
+    }
+
+    /// A sentence to append when no endpoint accepts a connection, or nothing if the user has chosen the endpoints.
+    fn connection_hint(&self) -> &'static str {
+        if self.parsed.given("endpoints") || self.parsed.given("discovery-srv") {
+            ""
+        } else if self.endpoints != self.parsed.list("endpoints") {
+            ". That address is from the settings on this machine, and 'mainstay doctor' says what is wrong"
+        } else if std::net::TcpStream::connect(DEV_ENDPOINT).is_ok() {
+            ". The second member of 'mainstay dev' runs: try --endpoints=localhost:22379"
+        } else {
+            ". If no server runs there, 'mainstay' starts one with the data in ./default.etcd"
+        }
     }
 
     /// Reconnects after the connection `lost` has failed, and keeps trying until it finds a member that can serve

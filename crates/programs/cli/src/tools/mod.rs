@@ -1,6 +1,7 @@
 //! The command tables of `etcdctl` and `etcdutl`, and the dispatch from a command line to the function that runs it.
 //! `own` extends the client's table for the name `mainstay`.
 
+mod default_endpoint;
 pub(crate) mod own;
 #[cfg(test)]
 mod tests;
@@ -76,8 +77,6 @@ pub(crate) static ETCDCTL: Tool = Tool {
         backup::PRUNE,
         backup::DELETE,
         backup::SNAPSHOT,
-        backup::FIND,
-        backup::GET,
         backup::KEYGEN,
         backup::MARK,
         backup::ACCEPT_LOSS,
@@ -160,7 +159,6 @@ fn prints_data(command: &Command) -> bool {
             "endpoint",
             "defrag",
             "snapshot",
-            "bbolt",
             "alarm",
             "auth",
             "downgrade",
@@ -184,6 +182,11 @@ fn parse(tool: &Tool, program: &str, args: &[String]) -> Result<Parsed, Failure>
 
 /// Runs one command line of `etcdutl`. `program` is the name that the user typed.
 pub(crate) fn run_etcdutl(program: &str, args: &[String]) -> Result<(), Failure> {
+    if args.first().is_some_and(|word| word == "bbolt") {
+        return Err(Failure::new(EXIT_ERROR, "bbolt no longer exists").with_tip(format!(
+"'{program} snapshot status FILE' checks every page. For anything else, use bbolt's own tool (go.etcd.io/bbolt/cmd/bbolt)"
+)));
+    }
     let parsed = parse(&ETCDUTL, program, args)?;
     if prints_data(&parsed.command) {
         screen::print_data(program == ETCDUTL.name);
@@ -203,7 +206,7 @@ pub(crate) fn run_etcdutl(program: &str, args: &[String]) -> Result<(), Failure>
 pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failure> {
     let is_own = program.is_ours();
     let tool = if is_own { &*own::MAINSTAY } else { &ETCDCTL };
-    let mut parsed = parse(tool, program.name(), args)?;
+    let parsed = parse(tool, program.name(), args)?;
     if program == Program::Mainstay {
         tool.check_values(&parsed)?;
     }
@@ -234,14 +237,20 @@ pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failur
         return utl::execute(program.name(), &parsed);
     }
     warn_of_star(program, &parsed);
-    let name = is_own
-        .then(|| contexts::apply(&mut parsed))
-        .transpose()?
-        .flatten();
+    run_with_context(program, parsed)
+}
+
+/// Runs a command that may connect to a cluster.
+fn run_with_context(program: Program, mut parsed: Parsed) -> Result<(), Failure> {
+    let name = match program.is_ours() {
+        true => contexts::apply(&mut parsed)?,
+        false => None,
+    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let context = Context::new(program, name, parsed)?;
+    let context = runtime.block_on(default_endpoint::choose(context));
     let done = match context.parsed.command.path {
         ["backup", command] => backup::run(&context, &runtime, command),
         ["journal", command] => journal::run(&context, &runtime, command),
@@ -253,14 +262,16 @@ pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failur
         ["unfence"] => runtime.block_on(crate::ops::unfence::run(&context)),
         _ => runtime.block_on(dispatch(&context)),
     };
-    done.map_err(|failure| {
-        let is_of_certificate = context.identity.is_none() && context.has_certificate();
-        if is_of_certificate && failure.is(&USER_NOT_FOUND) && context.parsed.command.path[0] != "user" {
-            return failure
-                .with_tip("without --user, the user is the common name of the certificate in --cert");
-        }
-        failure.with_help(program.name(), &context.parsed.command)
-    })
+    done.map_err(|failure| with_advice(&context, failure))
+}
+
+fn with_advice(context: &Context, failure: Failure) -> Failure {
+    let command = &context.parsed.command;
+    let logs_in_by_certificate = context.identity.is_none() && context.has_certificate();
+    if logs_in_by_certificate && failure.is(&USER_NOT_FOUND) && command.path[0] != "user" {
+        return failure.with_tip("without --user, the user is the common name of the certificate in --cert");
+    }
+    failure.with_help(context.program.name(), command)
 }
 
 /// Warns an interactive user that a trailing `*` in a key is not a wildcard.
@@ -280,22 +291,29 @@ fn warn_of_star(program: Program, parsed: &Parsed) {
     }
 }
 
+/// Whether `elect` runs as our own command instead of etcdctl's.
+fn supervises_election(context: &Context) -> bool {
+    let parsed = &context.parsed;
+    let has_command = parsed
+        .separator
+        .is_some_and(|at| at > 0 && at < parsed.args.len());
+    match context.program {
+        _ if parsed.is("listen") => false,
+        Program::Mainstay => true,
+        // With something that etcdctl lacks, there is no output of etcdctl's to match.
+        Program::MainstayCtl => has_command || parsed.given("ttl"),
+        Program::Etcdctl => false,
+    }
+}
+
 async fn dispatch(context: &Context) -> Result<(), Failure> {
     let parsed = &context.parsed;
-    // `mainstay ctl elect` may use what etcdctl lacks, and then has no output of etcdctl's to match.
-    let is_new_election = || {
-        parsed.given("ttl")
-            || parsed
-                .separator
-                .is_some_and(|at| at > 0 && at < parsed.args.len())
-    };
-    let supervises_election = context.is_native() || context.program.is_ours() && is_new_election();
     match parsed.command.path {
         ["status"] => doctor::status::status(context).await,
         ["ls" | "tree"] => list::run(context).await,
         ["put"] if parsed.given("ttl") => ctl::own::put_with_ttl(context).await,
         ["lock"] if context.is_native() => supervise::lock(context).await,
-        ["elect"] if supervises_election && !parsed.is("listen") => supervise::elect(context).await,
+        ["elect"] if supervises_election(context) => supervise::elect(context).await,
         ["get"] => kv::get(context).await,
         ["put"] => kv::put(context).await,
         ["del"] => kv::del(context).await,

@@ -64,6 +64,7 @@ pub const SYNONYMS: &[(&str, &str)] = &[
     ("log", "history"),
     ("blame", "history"),
     ("audit", "history"),
+    ("restore", "recover"),
     ("restore", "undo"),
     ("undelete", "undo"),
     ("revert", "undo"),
@@ -154,6 +155,8 @@ const FORMER: &[(&str, &str, &str)] = &[
     ("recover", "--keep", "'mainstay unfence'"),
     ("recover", "--plan", "--dry-run"),
     ("delete", "--yes", "--force"),
+    ("backup", "find", "'mainstay history'"),
+    ("backup", "get", "'mainstay history' or 'mainstay undo'"),
     ("backup", "export", "'backup snapshot'"),
     ("journal", "export", "'journal snapshot'"),
     ("", "--identity", "--backup-key-file"),
@@ -176,7 +179,6 @@ pub(super) fn check_empty_values(parsed: &Parsed) -> Result<(), Failure> {
     let takes_name = match parsed.command.path {
         ["import"] | ["backup", "delete"] | ["member", "replace"] | ["journal", "import"] => true,
         ["undo" | "recover"] | ["backup", "prune"] | ["journal", "create" | "snapshot"] => false,
-        ["backup", "get"] if parsed.is("put") => false,
         _ => return Ok(()),
     };
     let is_empty =
@@ -211,6 +213,7 @@ mod tests {
         for (line, wanted) in [
             ("recover --rejoin=a --dry-run", Some("'mainstay rejoin'")),
             ("--endpoints a recover --keep", Some("'mainstay unfence'")),
+            ("backup get a", Some("'mainstay undo'")),
             ("backup export a", Some("'backup snapshot'")),
             ("undo a --identity k", Some("--backup-key-file")),
             ("recover --typo -- --join=a", None),

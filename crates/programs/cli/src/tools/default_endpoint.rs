@@ -1,0 +1,74 @@
+//! Chooses where a command of `mainstay` connects if the user has named no cluster: to the default endpoint, or else to
+//! the member that is installed on this machine.
+
+use client::{Client, Config};
+
+use crate::context::Context;
+use crate::ops::doctor::installed;
+
+/// Returns the context with which the command should run.
+///
+/// A member may have several URLs, and we pick one, because `snapshot save` refuses more and `defrag` would repeat itself.
+pub(super) async fn choose(context: Context) -> Context {
+    if !context.is_native() || finds_its_own_endpoints(&context) {
+        return context;
+    }
+    let (at_member, Some(member)) = installed::daily_connection(&context) else {
+        return context;
+    };
+    let urls = &at_member.endpoints;
+    let Some(first) = urls.first() else {
+        return context;
+    };
+    let default_url = urls.iter().find(|url| is_default_address(url));
+    // Without TLS, a member at the default address has nothing to add, and any other must not defeat a request for TLS.
+    let asks_for_tls = installed::has_tls_flags(&context) || !context.security.insecure_transport;
+    if first.starts_with("http://") && (default_url.is_some() || asks_for_tls) {
+        return context;
+    }
+    // A `del` that is meant for `mainstay dev` or an SSH tunnel must not reach the installed member. We skip this attempt
+    // if that member has the port, because it would log a failed TLS handshake for every command.
+    let has_default_port = default_url.is_some() && member.pid.is_some();
+    if !has_default_port && connects(&context).await {
+        return context;
+    }
+    let at = |url: &String| Context {
+        endpoints: vec![url.clone()],
+        ..at_member.clone()
+    };
+    if urls.len() > 1 {
+        // Prefer the default address, since an advertised URL may lead to a load balancer.
+        for url in default_url.into_iter().chain(urls) {
+            let candidate = at(url);
+            if connects(&candidate).await {
+                return candidate;
+            }
+        }
+    }
+    at(first)
+}
+
+/// These commands need more of the installed member than a connection, or must be told which member to act on.
+fn finds_its_own_endpoints(context: &Context) -> bool {
+    match context.parsed.command.path {
+        ["backup", "now"] => !context.parsed.given("backup-target"),
+        ["backup" | "journal" | "migrate", _] => true,
+        ["status" | "doctor" | "history" | "undo"] => true,
+        ["recover" | "rejoin" | "repair" | "unfence"] => true,
+        _ => false,
+    }
+}
+
+fn is_default_address(url: &str) -> bool {
+    url.ends_with("://127.0.0.1:2379") || url.ends_with("://localhost:2379")
+}
+
+/// Makes one attempt to connect, without logging in.
+async fn connects(context: &Context) -> bool {
+    let config = Config {
+        identity: None,
+        ..context.config(context.endpoints())
+    };
+    let attempt = tokio::time::timeout(context.timeout(), Client::connect(&config, None));
+    matches!(attempt.await, Ok(Ok(_)))
+}

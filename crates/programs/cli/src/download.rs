@@ -5,6 +5,7 @@ use std::io::Write;
 
 use api::etcdserverpb as pb;
 use client::Client;
+use recovery::snapshot::{DIGEST_BYTES, SECTOR_BYTES};
 use sha2::{Digest, Sha256};
 
 use crate::context::decode;
@@ -37,7 +38,8 @@ pub(crate) async fn fetch(
         let chunk: pb::SnapshotResponse = decode(&answer)?;
         file.write_all(&chunk.blob).map_err(&of_file)?;
         tail.extend_from_slice(&chunk.blob);
-        digest.update(tail.drain(..tail.len().saturating_sub(32)).as_slice());
+        let content_bytes = tail.len().saturating_sub(DIGEST_BYTES as usize);
+        digest.update(tail.drain(..content_bytes).as_slice());
         if size == 0 {
             version = chunk.version;
         }
@@ -47,7 +49,7 @@ pub(crate) async fn fetch(
         progress.add(length);
     }
     drop(progress);
-    if size % 512 != 32 {
+    if size % SECTOR_BYTES != DIGEST_BYTES {
         return Err(Failure::new(
             EXIT_INTERRUPTED,
             format!("sha256 checksum not found [bytes: {size}]"),

@@ -1,7 +1,7 @@
 //! The file that a command writes, which only appears under its final name once it is complete.
 
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::IsTerminal;
+use std::io::{ErrorKind, IsTerminal};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -24,11 +24,7 @@ pub(crate) struct Output {
 impl Output {
     pub(crate) fn open(given: &Path) -> Result<Output, Failure> {
         let destination = file_to_replace(given);
-        let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
-        if destination
-            .as_ref()
-            .is_some_and(|path| path.ends_with("db") && File::open(path).is_ok_and(is_locked))
-        {
+        if destination.as_deref().is_some_and(is_data_file_in_use) {
             let text = format!("{} is the data file of a running member", given.display());
             return Err(Failure::new(EXIT_INTERRUPTED, text).with_tip("choose another file name"));
         }
@@ -61,17 +57,14 @@ impl Output {
     /// Like [`Output::open`], but refuses to replace a file.
     pub(crate) fn open_new(given: &Path) -> Result<Output, Failure> {
         let output = Output::open(given)?;
-        match output.destination.as_ref().is_some_and(|path| path.exists()) {
-            true => Err(Failure::new(
-                crate::EXIT_ERROR,
-                format!(
-                    "{} exists, and may have data that this snapshot lacks",
-                    given.display()
-                ),
-            )
-            .with_tip("choose another file name")),
-            false => Ok(output),
+        if output.destination.as_deref().is_some_and(Path::exists) {
+            let text = format!(
+                "{} exists, and may have data that this snapshot lacks",
+                given.display()
+            );
+            return Err(Failure::new(crate::EXIT_ERROR, text).with_tip("choose another file name"));
         }
+        Ok(output)
     }
 
     pub(crate) fn is_stream(&self) -> bool {
@@ -82,7 +75,7 @@ impl Output {
     pub(crate) fn finish(mut self) -> Result<(), Failure> {
         match self.file.sync_all() {
             // Pipes and character devices have nothing to sync.
-            Err(error) if self.destination.is_none() && error.kind() == std::io::ErrorKind::InvalidInput => {}
+            Err(error) if self.destination.is_none() && error.kind() == ErrorKind::InvalidInput => {}
             synced => synced.map_err(|error| Failure::of_file(&self.path, &error))?,
         }
         let Some(destination) = self.destination.clone() else {
@@ -91,21 +84,7 @@ impl Output {
         let failed = |error| Failure::of_file(&destination, &error);
         std::fs::rename(&self.path, &destination).map_err(failed)?;
         self.destination = None;
-        match disk::sync_parent(
-            &disk::RealDisk,
-            &std::path::absolute(&destination).map_err(failed)?,
-        ) {
-            // Tolerate a directory that can't be synced: it may be write-only, or its file system may not support it.
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::InvalidInput
-                ) =>
-            {
-                Ok(())
-            }
-            synced => synced.map_err(failed),
-        }
+        sync_name(&destination).map_err(failed)
     }
 }
 
@@ -114,6 +93,20 @@ impl Drop for Output {
         if self.destination.is_some() {
             let _ = std::fs::remove_file(&self.path);
         }
+    }
+}
+
+fn is_data_file_in_use(path: &Path) -> bool {
+    let is_locked = |file: File| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock));
+    path.ends_with("db") && File::open(path).is_ok_and(is_locked)
+}
+
+/// Syncs the directory of `path` if possible. It may be write-only, or its file system may not support that.
+fn sync_name(path: &Path) -> std::io::Result<()> {
+    let tolerated = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput];
+    match disk::sync_parent(&disk::RealDisk, &std::path::absolute(path)?) {
+        Err(error) if tolerated.contains(&error.kind()) => Ok(()),
+        synced => synced,
     }
 }
 
@@ -127,7 +120,7 @@ pub(crate) fn file_to_replace(given: &Path) -> Option<PathBuf> {
         // Stop at a link that the kernel refuses to follow, such as one that another user planted in `/tmp`.
         if resolved
             .metadata()
-            .is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+            .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
         {
             break;
         }
@@ -164,22 +157,31 @@ pub(crate) fn open_stream(path: &Path) -> std::io::Result<File> {
 /// Creates and locks a new file that only its owner can read. An existing file at `path` is removed first, because it
 /// may be readable by others, or be a link that somebody has planted in a shared directory such as `/tmp`.
 fn create_private(path: &Path) -> std::io::Result<File> {
-    let lock = |file: File| match file.try_lock() {
+    if let Ok(found) = path.symlink_metadata() {
+        // Hold the old file's lock while we remove it, to be sure that nobody is still writing to it.
+        let _locked = if found.is_file()
+            && let Ok(old) = OpenOptions::new().write(true).open(path)
+        {
+            Some(lock(old)?)
+        } else {
+            None
+        };
+        std::fs::remove_file(path)?;
+    }
+    let file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    lock(file)
+}
+
+/// Only fails if another process has the lock, since some file systems have no locks at all.
+fn lock(file: File) -> std::io::Result<File> {
+    match file.try_lock() {
         Err(TryLockError::WouldBlock) => {
             Err(std::io::Error::other("another 'snapshot save' is writing to it"))
         }
         _ => Ok(file),
-    };
-    if let Ok(found) = path.symlink_metadata() {
-        let leftover = found.is_file().then(|| OpenOptions::new().write(true).open(path));
-        let _locked = leftover.and_then(Result::ok).map(lock).transpose()?;
-        std::fs::remove_file(path)?;
     }
-    lock(
-        OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path)?,
-    )
 }

@@ -6,7 +6,7 @@
 //! the data that scripts read ([`print_data`]).
 //!
 //! The escapes are those of JSON, such as `\u001b`. In JSON, such characters only occur inside strings, so a document
-//! stays valid and keeps its meaning. Our own colours get through because they are marked with a secret ([`trusted`]).
+//! stays valid and keeps its meaning. Our own colours get through because they carry a secret ([`trusted`]).
 
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
@@ -24,7 +24,7 @@ const EXIT_PIPE: i32 = 141;
 
 /// Stands for the escape character in our own control sequences until they are printed. It is random and never leaves
 /// the process, so no input can contain it.
-static MARK: LazyLock<String> = LazyLock::new(|| format!("<{:016x}>", RandomState::new().hash_one(0)));
+static OWN_ESCAPE: LazyLock<String> = LazyLock::new(|| format!("<{:016x}>", RandomState::new().hash_one(0)));
 
 /// Whether standard output is written byte for byte.
 static IS_EXACT: AtomicBool = AtomicBool::new(false);
@@ -67,9 +67,9 @@ fn is_exact() -> bool {
     IS_EXACT.load(Ordering::Relaxed)
 }
 
-/// Marks one of our own control sequences, so that it isn't escaped. Never pass it anything that came from outside.
+/// Vouches for one of our own control sequences, so that it isn't escaped. Never pass it anything that came from outside.
 pub(crate) fn trusted(sequence: impl Display) -> String {
-    sequence.to_string().replace('\x1b', &MARK)
+    sequence.to_string().replace('\x1b', &OWN_ESCAPE)
 }
 
 /// Escapes a table cell or a paragraph ahead of printing, so that its width can be measured. Unlike printing, this
@@ -106,7 +106,7 @@ fn escape(text: &[u8], kept: &[char]) -> String {
 
 /// Text as it may reach a terminal.
 pub(crate) fn safe(text: &[u8]) -> String {
-    escape(text, &['\n', '\t']).replace(&*MARK, "\x1b")
+    escape(text, &['\n', '\t']).replace(&*OWN_ESCAPE, "\x1b")
 }
 
 /// Escapes whatever `write` writes, and passes it on to `out`.

@@ -47,6 +47,11 @@ const ORPHAN_GRACE: Duration = Duration::from_millis(100);
 const SEARCHES_MAX: usize = 1000;
 /// The number of the last real-time signal.
 const SIGNAL_MAX: i32 = 64;
+/// How long the supervisor waits for a dismissed watchdog to exit.
+const DISMISSAL_PATIENCE: Duration = Duration::from_secs(1);
+/// The exit codes that shells use for a command that can't be run, and for one that doesn't exist.
+const EXIT_CANNOT_RUN: u8 = 126;
+const EXIT_NOT_FOUND: u8 = 127;
 
 /// The supervisor's handle for its watchdog. Dropping it kills the command.
 pub(super) struct Watchdog {
@@ -133,7 +138,7 @@ impl Watchdog {
     /// Has the watchdog exit, and leave any remaining processes alone.
     pub(super) async fn dismiss(self) {
         self.send(DISMISSED);
-        self.exits_within(Duration::from_secs(1)).await;
+        self.exits_within(DISMISSAL_PATIENCE).await;
     }
 
     pub(super) async fn exits_within(&self, patience: Duration) -> bool {
@@ -155,11 +160,13 @@ impl Reaper {
     fn start(child: Pid) -> io::Result<Reaper> {
         let (tell, told) = watch::channel(None);
         std::thread::Builder::new().name("reaper".into()).spawn(move || {
-            let mut exits = std::iter::from_fn(|| retry_on_intr(|| wait(WaitOptions::empty())).ok()?);
-            if let Some((_, status)) = exits.find(|(pid, _)| *pid == child) {
-                tell.send_replace(Some(ExitStatus::from_raw(status.as_raw())));
+            // `wait` fails once we have no children left. Dropping `tell` then wakes up `until_childless`.
+            while let Ok(Some((pid, status))) = retry_on_intr(|| wait(WaitOptions::empty())) {
+                // A later orphan may reuse the child's process ID.
+                if pid == child && tell.borrow().is_none() {
+                    tell.send_replace(Some(ExitStatus::from_raw(status.as_raw())));
+                }
             }
-            exits.for_each(drop);
         })?;
         Ok(Reaper(told))
     }
@@ -187,20 +194,18 @@ pub fn launch(args: &[String]) -> ExitCode {
     let Err(error) = result else {
         return ExitCode::SUCCESS;
     };
-    note!(
-        "Error: can't run {}: {}",
-        command
-            .first()
-            .map_or("the command".to_owned(), |program| format!("{program:?}")),
-        of_system(&error)
-    );
-    ExitCode::from(if error.kind() == io::ErrorKind::NotFound {
-        127
-    } else {
-        126
-    })
+    let name = match command.first() {
+        Some(program) => format!("{program:?}"),
+        None => "the command".to_owned(),
+    };
+    note!("Error: can't run {name}: {}", of_system(&error));
+    match error.kind() {
+        io::ErrorKind::NotFound => ExitCode::from(EXIT_NOT_FOUND),
+        _ => ExitCode::from(EXIT_CANNOT_RUN),
+    }
 }
 
+/// The watchdog's life: it starts the command, and follows the orders from the socket `name` until they cease.
 async fn keep_watch(name: &str) -> io::Result<()> {
     let (mut orders, mut reports) = UnixStream::connect(format!("\0{name}")).await?.into_split();
     let mut command = vec![0; orders.read_u32().await? as usize];
@@ -215,11 +220,8 @@ async fn keep_watch(name: &str) -> io::Result<()> {
     let child = own_program("exec", &std::process::id().to_string())
         .args(String::from_utf8_lossy(&command).split('\0'))
         .spawn()?;
-    // systemd signals all processes of a service. The handlers come after the start of the child, which has to inherit
-    // any signals that were ignored, as by nohup. The C library refuses the few signals that it uses itself.
-    for signal in (1..=SIGNAL_MAX).filter(|signal| !FORBIDDEN.contains(signal) && *signal != SIGBUS) {
-        let _ = signal_hook::flag::register(signal, Arc::default());
-    }
+    // This comes after the start of the child, which has to inherit any signals that were ignored, as by nohup.
+    survive_signals();
     let reaper = Reaper::start(Pid::from_child(&child))?;
     setsid()?;
     let mut ended = tokio::spawn(async move {
@@ -238,26 +240,41 @@ async fn keep_watch(name: &str) -> io::Result<()> {
         match order {
             Ok(Ok(DISMISSED)) => return Ok(()),
             Ok(Ok(ms)) => end = after(ms),
-            Ok(Err(_)) => break ORPHAN_GRACE,
-            Err(_) => break margin,
+            Ok(Err(_closed)) => break ORPHAN_GRACE,
+            Err(_timed_out) => break margin,
         }
     };
     let left = end.saturating_duration_since(Instant::now() + KILL_AHEAD);
-    let mut grace = left.min(grace_max);
-    // A search can miss a process that forks and exits just then, but the kernel knows whether we have children left.
-    for _ in 0..SEARCHES_MAX {
-        let seems_done = process_tree::stop(None, &Spared::default(), std::mem::take(&mut grace)).await;
-        if !process_tree::has_child(WaitId::All) {
-            return Ok(());
-        } else if !seems_done {
-            break;
-        }
-    }
+    let has_stopped = stop_descendants(left.min(grace_max)).await;
     // A supervisor that is still alive gives this warning itself.
-    if grace_max == ORPHAN_GRACE {
+    if !has_stopped && grace_max == ORPHAN_GRACE {
         note!("{STILL_RUNNING}");
     }
     Ok(())
+}
+
+/// Catches every signal that we can, because systemd signals all processes of a service.
+fn survive_signals() {
+    for signal in (1..=SIGNAL_MAX).filter(|signal| !FORBIDDEN.contains(signal) && *signal != SIGBUS) {
+        // The C library refuses the few signals that it uses itself.
+        let _ = signal_hook::flag::register(signal, Arc::default());
+    }
+}
+
+/// Sends SIGTERM, and SIGKILL after `grace`. Returns whether all descendants have ended.
+async fn stop_descendants(mut grace: Duration) -> bool {
+    // A search can miss a process that forks and exits just then, but the kernel knows whether we have children left.
+    for _ in 0..SEARCHES_MAX {
+        let seems_done = process_tree::stop(None, &Spared::default(), grace).await;
+        if !process_tree::has_child(WaitId::All) {
+            return true;
+        }
+        if !seems_done {
+            break;
+        }
+        grace = Duration::ZERO;
+    }
+    false
 }
 
 /// Becomes the command, after asking the kernel to kill it when the watchdog dies. Only returns if that fails.

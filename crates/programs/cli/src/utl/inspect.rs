@@ -27,11 +27,13 @@ pub(super) fn inspect(parsed: &Parsed) -> Result<(), Failure> {
     if !["simple", "json"].contains(&format) {
         return Err(Failure::unsupported_format().with_tip("this command has the formats simple and json"));
     }
+    // Open the copy first, so that a lack of permission isn't reported as damage.
     let path = std::fs::File::open(given).and_then(|_| given.canonicalize());
     let path = path.map_err(|error| Failure::of_file(given, &error))?;
-    let output = (!save.is_empty())
-        .then(|| Output::open_new(Path::new(save)))
-        .transpose()?;
+    let output = match save {
+        "" => None,
+        file => Some(Output::open_new(Path::new(file))?),
+    };
     let work = tempfile::tempdir()?;
     let (facts, db) = recovery::inspect::inspect(&path, parsed.path("wal-dir"), work.path())?;
     match format {

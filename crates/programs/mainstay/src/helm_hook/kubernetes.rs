@@ -21,7 +21,7 @@ pub struct Object<'a> {
 impl Object<'_> {
     /// Returns `None` only if the API server says that there is no such object.
     pub fn get(&self) -> Result<Option<Value>, String> {
-        self.call("GET", "json", "", &Value::Null)
+        self.call(Request::Get)
     }
 
     /// Creates the object. If another pod has just done so with other content, this fails.
@@ -29,14 +29,13 @@ impl Object<'_> {
     /// A server-side apply is the only way of creating that a role can restrict to certain names. Since each pod is a
     /// field manager of its own, it never overwrites anything.
     pub fn create(&self, object: &Value) -> Result<(), String> {
-        let manager = format!("{MANAGER}-{}", std::env::var("HOSTNAME").unwrap_or_default());
-        let created = self.call("PATCH", "apply-patch+yaml", &manager, object)?;
+        let created = self.call(Request::Apply(object))?;
         created.map(drop).ok_or("the namespace doesn't exist".to_owned())
     }
 
     /// Replaces some keys of the object's `data`.
     pub fn update(&self, data: &Value) -> Result<(), String> {
-        let patch = |patch| self.call("PATCH", "merge-patch+json", MANAGER, &patch);
+        let patch = |patch| self.call(Request::Merge(&patch));
         let changed = patch(json!({"data": data}))?.ok_or(format!("{} has been deleted", self.name))?;
         // Give up the ownership of those keys, or Helm 4 would refuse to change them later.
         let managers = changed["metadata"]["managedFields"]
@@ -47,58 +46,31 @@ impl Object<'_> {
         patch(json!({"metadata": {"managedFields": others}})).map(drop)
     }
 
-    fn call(
-        &self,
-        method: &'static str,
-        format: &str,
-        manager: &str,
-        body: &Value,
-    ) -> Result<Option<Value>, String> {
+    /// Returns the object as it is after the request, or `None` if it doesn't exist.
+    fn call(&self, request: Request<'_>) -> Result<Option<Value>, String> {
         let Object { resource, name } = self;
-        let read = |file| {
-            std::fs::read_to_string(format!("{ACCOUNT}/{file}"))
-                .map_err(|error| format!("{ACCOUNT}/{file}: {error}"))
+        let urls = api::url::parse_all([api_server_url()?.as_str()])?;
+        let dialer = dialer()?;
+        let namespace = read_account("namespace")?;
+        let token = read_account("token")?;
+        let manager = request.field_manager();
+        let path = format!("/api/v1/namespaces/{namespace}/{resource}/{name}?fieldManager={manager}");
+        let (method, body) = match request {
+            Request::Get => ("GET", String::new()),
+            Request::Apply(body) | Request::Merge(body) => ("PATCH", body.to_string()),
         };
-        let variable = |name| std::env::var(name).map_err(|_| format!("{name} is not set"));
-        let host = variable("KUBERNETES_SERVICE_HOST")?;
-        let port = variable("KUBERNETES_SERVICE_PORT")?;
-        let host = if host.contains(':') {
-            format!("[{host}]")
-        } else {
-            host
-        };
-        let urls = api::url::parse_all([format!("https://{host}:{port}").as_str()])?;
-        let trust = tls::Info {
-            trusted_ca_file: format!("{ACCOUNT}/ca.crt"),
-            ..tls::Info::default()
-        };
-        let tls = tls::ClientSide::new(&trust, &[]).map_err(|error| error.to_string())?;
-        let path = format!(
-            "/api/v1/namespaces/{}/{resource}/{name}?fieldManager={manager}",
-            read("namespace")?
-        );
         let call = Call {
             method,
             headers: vec![
-                (
-                    "authorization".to_owned(),
-                    format!("Bearer {}", read("token")?.trim()),
-                ),
-                ("content-type".to_owned(), format!("application/{format}")),
+                ("authorization".to_owned(), format!("Bearer {}", token.trim())),
+                ("content-type".to_owned(), request.content_type().to_owned()),
             ],
-            body: body
-                .as_object()
-                .map(|_| body.to_string().into())
-                .unwrap_or_default(),
+            body: body.into(),
             ..Call::get(&path, TIMEOUT)
         };
-        let response =
-            rafthttp::call_and_wait(&Dialer::new(Some(Arc::new(tls)), TIMEOUT, None), &urls[0], call)
-                .map_err(|error| {
-                    format!(
-                        "the Kubernetes API is out of reach, perhaps because of a network policy: {error}"
-                    )
-                })?;
+        let response = rafthttp::call_and_wait(&dialer, &urls[0], call).map_err(|error| {
+            format!("the Kubernetes API is out of reach, perhaps because of a network policy: {error}")
+        })?;
         let answer: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         match response.status {
             200 | 201 if answer.is_object() => Ok(Some(answer)),
@@ -109,4 +81,56 @@ impl Object<'_> {
             )),
         }
     }
+}
+
+#[derive(Clone, Copy)]
+enum Request<'a> {
+    Get,
+    /// A server-side apply of a whole object.
+    Apply(&'a Value),
+    /// A JSON merge patch.
+    Merge(&'a Value),
+}
+
+impl Request<'_> {
+    fn content_type(self) -> &'static str {
+        match self {
+            Request::Get => "application/json",
+            Request::Apply(_) => "application/apply-patch+yaml",
+            Request::Merge(_) => "application/merge-patch+json",
+        }
+    }
+
+    fn field_manager(self) -> String {
+        match self {
+            Request::Get => String::new(),
+            Request::Apply(_) => format!("{MANAGER}-{}", std::env::var("HOSTNAME").unwrap_or_default()),
+            Request::Merge(_) => MANAGER.to_owned(),
+        }
+    }
+}
+
+fn api_server_url() -> Result<String, String> {
+    let variable = |name| std::env::var(name).map_err(|_| format!("{name} is not set"));
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port = variable("KUBERNETES_SERVICE_PORT")?;
+    let is_ipv6 = host.contains(':');
+    match is_ipv6 {
+        true => Ok(format!("https://[{host}]:{port}")),
+        false => Ok(format!("https://{host}:{port}")),
+    }
+}
+
+fn dialer() -> Result<Dialer, String> {
+    let trust = tls::Info {
+        trusted_ca_file: format!("{ACCOUNT}/ca.crt"),
+        ..tls::Info::default()
+    };
+    let tls = tls::ClientSide::new(&trust, &[]).map_err(|error| error.to_string())?;
+    Ok(Dialer::new(Some(Arc::new(tls)), TIMEOUT, None))
+}
+
+fn read_account(file: &str) -> Result<String, String> {
+    let path = format!("{ACCOUNT}/{file}");
+    std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
 }

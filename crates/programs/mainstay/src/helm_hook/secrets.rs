@@ -36,20 +36,20 @@ struct Certificate {
 impl Wanted {
     /// Brings the Secrets up to date. Only `may_create` allows a new CA or password, which clients would have to learn.
     pub fn provide(&self, may_create: bool) -> Result<(), String> {
-        if let Some((name, key)) = self.password.as_ref().filter(|_| may_create)
+        if may_create
+            && let Some((name, key)) = &self.password
             && secret(name).get()?.is_none()
         {
-            let mut random = [0; 16];
-            let read = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random));
-            read.map_err(|error| format!("/dev/urandom: {error}"))?;
-            let password = format!("{:032x}", u128::from_le_bytes(random));
+            let password = random_password()?;
             self.create(
                 name,
                 json!({"immutable": true, "data": {key: BASE64.encode(password)}}),
             )?;
         }
-        (self.certificates.iter())
-            .try_for_each(|certificate| self.provide_certificate(certificate, may_create))
+        for certificate in &self.certificates {
+            self.provide_certificate(certificate, may_create)?;
+        }
+        Ok(())
     }
 
     fn provide_certificate(&self, wanted: &Certificate, may_create: bool) -> Result<(), String> {
@@ -99,13 +99,21 @@ impl Wanted {
 
     fn create(&self, name: &str, mut object: Value) -> Result<(), String> {
         let Wanted { metadata, .. } = self;
-        (object["apiVersion"], object["kind"]) = ("v1".into(), "Secret".into());
+        object["apiVersion"] = "v1".into();
+        object["kind"] = "Secret".into();
         object["metadata"] =
             json!({"name": name, "labels": metadata["labels"], "annotations": metadata["annotations"]});
         secret(name).create(&object)?;
         let _ = writeln!(std::io::stdout(), "Created the Secret {name}.");
         Ok(())
     }
+}
+
+fn random_password() -> Result<String, String> {
+    let mut random = [0; size_of::<u128>()];
+    let read = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut random));
+    read.map_err(|error| format!("/dev/urandom: {error}"))?;
+    Ok(format!("{:032x}", u128::from_le_bytes(random)))
 }
 
 fn secret(name: &str) -> Object<'_> {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use backup::{Replayer, Rules};
+use backup::Rules;
 use bbolt::{Db, Options};
 use disk::RealDisk;
 use serde_json::{Map, Value, json};
@@ -12,8 +12,6 @@ use crate::error::Error;
 use crate::exchange::Directories;
 use crate::local::{Files, Local};
 use crate::members::Members;
-
-const BATCH_ENTRIES: usize = 1000;
 
 /// What is known about a copy, such as its revision, by name.
 pub type Facts = Map<String, Value>;
@@ -26,10 +24,11 @@ pub fn inspect(path: &Path, wal: Option<PathBuf>, work_dir: &Path) -> Result<(Fa
         facts.insert("reason".into(), json!(kept.reason.text()));
         facts.extend(kept.time.map(|time| ("time".into(), json!(time))));
     }
-    let db = match path.extension().is_some_and(|end| end == "broken") {
-        true => describe_broken(path, work_dir, &mut facts).map(|()| None)?,
-        false => load(path, wal, &work_dir.join("db"), &mut facts)?,
-    };
+    if path.extension().is_some_and(|end| end == "broken") {
+        describe_broken(path, work_dir, &mut facts)?;
+        return Ok((facts, None));
+    }
+    let db = load(path, wal, &work_dir.join("db"), &mut facts)?;
     Ok((facts, db))
 }
 
@@ -40,10 +39,10 @@ fn load(path: &Path, wal: Option<PathBuf>, scratch: &Path, facts: &mut Facts) ->
         data: path.to_owned(),
         wal,
     };
-    let alone = [path.to_owned(), path.join("db")]
+    let lone_data_file = [path.to_owned(), path.join("db")]
         .into_iter()
         .find(|file| file.is_file());
-    let local = match alone {
+    let local = match lone_data_file {
         Some(_) => Local::default(),
         None => Local::read(&dirs, &mut Members::default(), &mut |_| ())?,
     };
@@ -52,14 +51,12 @@ fn load(path: &Path, wal: Option<PathBuf>, scratch: &Path, facts: &mut Facts) ->
         Files::Damaged(text) => drop(facts.insert("problem".into(), json!(text))),
         Files::Empty | Files::Intact(_) => {}
     }
-    facts.extend(
-        local
-            .cluster_id
-            .map(|id| ("cluster".into(), json!(format!("{id:x}")))),
-    );
+    if let Some(id) = local.cluster_id {
+        facts.insert("cluster".into(), json!(format!("{id:x}")));
+    }
     let (file, entries) = match local.survivor() {
         Some(survivor) => (survivor.data_file.clone(), &survivor.entries[..]),
-        None => (alone.unwrap_or_else(|| dirs.data_file()), &[][..]),
+        None => (lone_data_file.unwrap_or_else(|| dirs.data_file()), &[][..]),
     };
     if dirs.end_if_intact(&file).is_none() {
         let text = format!("{} is damaged, missing or unreadable", file.display());
@@ -68,11 +65,7 @@ fn load(path: &Path, wal: Option<PathBuf>, scratch: &Path, facts: &mut Facts) ->
     }
     disk::copy_file(&RealDisk, &file, &RealDisk, scratch)
         .map_err(|error| Error::Scratch(scratch.to_owned(), error))?;
-    let replayed = Replayer::open(scratch, Rules::default()).and_then(|mut replayer| {
-        (entries.chunks(BATCH_ENTRIES)).try_for_each(|entries| replayer.apply(entries))?;
-        replayer.finish()
-    });
-    if let Err(error) = replayed {
+    if let Err(error) = crate::replay::apply_all(scratch, Rules::default(), entries) {
         facts.entry("problem").or_insert(json!(error.to_string()));
         return Ok(None);
     }
@@ -88,13 +81,15 @@ fn load(path: &Path, wal: Option<PathBuf>, scratch: &Path, facts: &mut Facts) ->
 
 /// Counts the log entries that can still be read in a WAL segment. A `.snap` file has none.
 fn describe_broken(path: &Path, work_dir: &Path, facts: &mut Facts) -> Result<(), Error> {
-    std::os::unix::fs::symlink(path, work_dir.join(format!("{0:016x}-{0:016x}.wal", 0)))
-        .map_err(Error::at(work_dir))?;
+    // `salvage` only reads files that are named like segments.
+    let segment = work_dir.join("0000000000000000-0000000000000000.wal");
+    std::os::unix::fs::symlink(path, segment).map_err(Error::at(work_dir))?;
     let mut entries = 0u64;
     let mut last = None;
     let mut count = |found| {
         if let Salvaged::Record(Record::Entry(entry)) = found {
-            (entries, last) = (entries + 1, Some(entry.index));
+            entries += 1;
+            last = Some(entry.index);
         }
     };
     wal::salvage(&RealDisk, work_dir, &mut count)?;

@@ -40,7 +40,7 @@ pub mod restore;
 pub mod snapshot;
 pub mod state_file;
 
-pub use decision::{Answers, Plan, Probe, Response, Situation, Source};
+pub use decision::{Answers, Plan, Probe, Purpose, Response, Situation, Source};
 pub use error::{Error, NOT_A_SNAPSHOT};
 pub use exchange::{Directories, RESTORE_STAGING};
 pub use local::{Files, Local, Survivor};

@@ -86,6 +86,14 @@ impl Survivor {
             .map_or(self.applied, |entry| (entry.index, entry.term))
     }
 
+    pub(crate) fn last_index(&self) -> LogIndex {
+        self.last().0
+    }
+
+    pub(crate) fn last_term(&self) -> Term {
+        self.last().1
+    }
+
     /// Whether the last committed request came from a process that started after the Unix time `seconds`.
     ///
     /// We can tell from the request ID. Its bits 8 to 47 are initialized with the process's start time in milliseconds

@@ -26,7 +26,7 @@ use wal::{CommittedReader, SnapshotRecord, Wal, snapfile};
 
 use crate::error::Error;
 use crate::exchange::Directories;
-use crate::local::{self, OTHER_HISTORY};
+use crate::local;
 use crate::members::{Members, label};
 use crate::replay::{self, Log};
 
@@ -109,6 +109,29 @@ pub struct Repaired {
     pub kept: Option<PathBuf>,
 }
 
+/// A verified replacement for the damaged file, which isn't installed yet.
+pub(crate) struct GoodCopy {
+    /// See [`Repaired::source`].
+    pub source: String,
+    pub path: PathBuf,
+}
+
+impl GoodCopy {
+    fn new(source: impl ToString, path: &Path) -> GoodCopy {
+        GoodCopy {
+            source: source.to_string(),
+            path: path.to_owned(),
+        }
+    }
+}
+
+/// Whether a copy only counts if its pages have checksums.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Checksums {
+    Required,
+    Optional,
+}
+
 /// What a person who runs the repair knows or allows.
 #[derive(Clone, Copy)]
 pub(crate) struct Operator {
@@ -163,8 +186,14 @@ pub fn find_damage(dirs: &Directories) -> Option<String> {
 /// Whether the device returns every page of a stopped member's data file intact. Storage that has been away for a moment
 /// fails its reads just as a bad sector does, and may do so for all members at once.
 pub fn is_intact(dirs: &Directories) -> bool {
-    let scrub = |db: Db| Scrub::default().step(&db.snapshot(), u64::MAX).is_ok();
-    local::open(dirs, &dirs.data_file()).is_ok_and(|db| db.is_some_and(scrub)) && find_damage(dirs).is_none()
+    has_readable_pages(dirs) && find_damage(dirs).is_none()
+}
+
+fn has_readable_pages(dirs: &Directories) -> bool {
+    let Ok(Some(db)) = local::open(dirs, &dirs.data_file()) else {
+        return false;
+    };
+    Scrub::default().step(&db.snapshot(), u64::MAX).is_ok()
 }
 
 /// How often the member has repaired itself in the day before `unix_ms`, judging by the files that it has kept.
@@ -180,12 +209,16 @@ pub fn recent_repairs(dirs: &Directories, unix_ms: u64) -> Result<usize, Error> 
 /// Refuses a member that has already repaired itself `repairs_max` times in the day before `unix_ms`.
 pub fn check_limit(dirs: &Directories, repairs_max: usize, unix_ms: u64) -> Result<(), Obstacle> {
     let is_interrupted = !dirs.exists(&dirs.data_file())?;
-    let text = match recent_repairs(dirs, unix_ms)? {
-        _ if repairs_max == 0 => "--auto-repair-limit is 0",
-        repairs if repairs < repairs_max || is_interrupted => return Ok(()),
-        _ => "it has reached --auto-repair-limit within a day, so its disk or its memory is probably failing",
-    };
-    Err(Obstacle::Lasting(text.to_owned()))
+    let repairs = recent_repairs(dirs, unix_ms)?;
+    if repairs_max == 0 {
+        return Err(Obstacle::lasting("--auto-repair-limit is 0"));
+    }
+    if repairs >= repairs_max && !is_interrupted {
+        return Err(Obstacle::lasting(
+            "it has reached --auto-repair-limit within a day, so its disk or its memory is probably failing",
+        ));
+    }
+    Ok(())
 }
 
 /// Whether the cluster keeps its quorum while the member `own` stops for a repair, if `running` are the others that work.
@@ -211,9 +244,9 @@ pub fn offer(
     let last = schema::consistent_index(rows).map_err(Error::from)?;
     match witness(disk, wal_dir, last, index).map_err(|error| Obstacle::Passing(error.to_string()))? {
         Some(witness) => Ok(witness),
-        None if last.0 < index => Err(Obstacle::Passing("it hasn't caught up yet".to_owned())),
-        None => Err(Obstacle::Lasting(
-            "its WAL doesn't reach back far enough to compare the histories".to_owned(),
+        None if last.0 < index => Err(Obstacle::passing("it hasn't caught up yet")),
+        None => Err(Obstacle::lasting(
+            "its WAL doesn't reach back far enough to compare the histories",
         )),
     }
 }
@@ -227,7 +260,7 @@ fn witness(
 ) -> Result<Option<Witness>, Error> {
     let mut reader = CommittedReader::new(disk.clone(), wal_dir.to_owned());
     let index = index.min(last.0);
-    for back in (0..EMPTY_ENTRIES_MAX).take_while(|back| *back < index.0) {
+    for back in 0..EMPTY_ENTRIES_MAX.min(index.0) {
         let Some(entry) = reader
             .read(index - back, last)?
             .and_then(|mut entries| entries.next())
@@ -237,11 +270,9 @@ fn witness(
         let entry = entry?;
         // All clusters with the same settings begin with the same entries.
         if !entry.data.is_empty() && entry.term > Term(1) {
-            let index = entry.index;
-            let fingerprint = backup::fingerprint(&entry);
             return Ok(Some(Witness {
-                index,
-                fingerprint,
+                index: entry.index,
+                fingerprint: backup::fingerprint(&entry),
                 term: Some(entry.term),
             }));
         }
@@ -302,8 +333,9 @@ pub(crate) fn install(
     reason: aside::Reason,
     unix_ms: u64,
 ) -> Result<Option<PathBuf>, Error> {
+    let (index, _) = end_of(dirs, copy)?;
     // Under this name, a start after a crash finds the copy, and knows that the data file is missing on purpose.
-    let base = snapfile::db_path(&disk::parent(copy), end_of(dirs, copy)?.0);
+    let base = snapfile::db_path(&disk::parent(copy), index);
     if base != copy {
         dirs.rename(copy, &base)?;
     }
@@ -317,9 +349,12 @@ pub(crate) fn discard(dirs: &Directories, copy: &Path) {
     }
 }
 
+/// The last entry in a copy, which is zero if the file is missing or empty.
 fn end_of(dirs: &Directories, copy: &Path) -> Result<(LogIndex, Term), Error> {
-    let end = local::open(dirs, copy)?.map(|db| schema::consistent_index(&db.snapshot()));
-    Ok(end.transpose()?.unwrap_or_default())
+    match local::open(dirs, copy)? {
+        Some(db) => Ok(schema::consistent_index(&db.snapshot())?),
+        None => Ok((LogIndex::ZERO, Term::ZERO)),
+    }
 }
 
 impl<'a> Repair<'a> {
@@ -327,9 +362,9 @@ impl<'a> Repair<'a> {
     /// unless it passes [`check_limit`].
     pub fn new(dirs: &'a Directories, repairs_max: usize, unix_ms: u64) -> Result<Repair<'a>, Obstacle> {
         check_limit(dirs, repairs_max, unix_ms)?;
-        if dirs.exists(&dirs.data.join(OTHER_HISTORY))? {
+        if dirs.has_doubt(doubts::Doubt::Diverged)? {
             let text = "its history differs from that of the running cluster";
-            return Err(Obstacle::Lasting(text.to_owned()));
+            return Err(Obstacle::lasting(text));
         }
         Repair::read(dirs, None)
     }
@@ -341,7 +376,7 @@ impl<'a> Repair<'a> {
 
     fn read(dirs: &'a Directories, operator: Option<Operator>) -> Result<Repair<'a>, Obstacle> {
         let Some(identity) = local::identity(dirs, &dirs.wal_dir()) else {
-            return Err(Obstacle::Lasting("its WAL can't be read".to_owned()));
+            return Err(Obstacle::lasting("its WAL can't be read"));
         };
         let member_id = MemberId(identity.node_id());
         let cluster_id = identity.cluster_id();
@@ -365,7 +400,7 @@ impl<'a> Repair<'a> {
             others,
             is_alone,
             committed: log.last_up_to(log.commit),
-            last: log.last_up_to(LogIndex(u64::MAX)),
+            last: log.last_up_to(LogIndex::MAX),
             applied,
             live: None,
             log,
@@ -384,20 +419,24 @@ impl<'a> Repair<'a> {
             return Ok(());
         }
         // Only a trial proves that the WAL or the backups give the right result.
-        let tried = self.replay_everything().or_else(|wal| {
-            let members = answers.into_iter().filter_map(Result::err);
-            (self.restore(sources))
-                .map_err(|backups| no_source([wal].into_iter().chain(members).chain([backups])))
-        });
-        tried.map(|copy| drop(self.dirs.disk.remove_file(&copy)))
+        let copy = match self.replay_everything() {
+            Ok(copy) => copy,
+            Err(in_wal) => {
+                let mut obstacles = vec![in_wal];
+                obstacles.extend(answers.into_iter().filter_map(Result::err));
+                self.restore_as_last_resort(sources, obstacles)?
+            }
+        };
+        self.remove(&copy);
+        Ok(())
     }
 
     /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
     /// received earlier, another member, or the backups. It is safe to crash at any point, and to try again.
     pub fn run(self, sources: &mut dyn Sources, unix_ms: u64) -> Result<Repaired, Obstacle> {
         let dirs = self.dirs;
-        let (source, copy) = self.find_copy(sources)?;
-        let kept = install(dirs, &copy, aside::Reason::Repair, unix_ms)?;
+        let GoodCopy { source, path } = self.find_copy(sources)?;
+        let kept = install(dirs, &path, aside::Reason::Repair, unix_ms)?;
         Ok(Repaired { source, kept })
     }
 
@@ -406,9 +445,9 @@ impl<'a> Repair<'a> {
         let mut newest_backup = || sources.newest_backup().map_err(|obstacle| obstacle.of("backups"));
         // The backups of a larger cluster may well be ahead of this member.
         let is_only_voter = self.others.iter().all(|member| member.is_learner);
-        let archived = || {
-            let newest = is_only_voter.then(&mut newest_backup).transpose()?.flatten();
-            Ok::<_, Obstacle>(newest.map_or(LogIndex::ZERO, |end| end.index))
+        let archived = || -> Result<LogIndex, Obstacle> {
+            let newest = if is_only_voter { newest_backup()? } else { None };
+            Ok(newest.map_or(LogIndex::ZERO, |end| end.index))
         };
         let Some(lost) = self.dirs.lost_entries(self.applied, archived)? else {
             return Ok(());
@@ -419,12 +458,13 @@ impl<'a> Repair<'a> {
         if self.operator.is_none() || !self.is_alone || newest_backup()?.is_some() {
             return Err(Obstacle::Lasting(text));
         }
-        self.unless_accepted(text)?;
+        self.check_accepted(text)?;
         self.has_given_up_entries = true;
         Ok(())
     }
 
-    fn unless_accepted(&self, risk: String) -> Result<(), Obstacle> {
+    /// Fails with `risk`, unless an operator has passed `--accept-loss`.
+    fn check_accepted(&self, risk: String) -> Result<(), Obstacle> {
         match self.operator {
             Some(operator) if operator.accepts_loss => Ok(()),
             Some(_) => Err(Obstacle::Lasting(format!(
@@ -434,153 +474,204 @@ impl<'a> Repair<'a> {
         }
     }
 
-    /// Gets a good copy for [`install`], and returns the name of its source with its path.
-    pub(crate) fn find_copy(mut self, sources: &mut dyn Sources) -> Result<(String, PathBuf), Obstacle> {
+    /// Gets a good copy for [`install`] from the first source that has one.
+    pub(crate) fn find_copy(mut self, sources: &mut dyn Sources) -> Result<GoodCopy, Obstacle> {
         self.check_wal_end(sources)?;
         let mut obstacles = match self.replay_everything() {
-            Ok(path) => return Ok(("its own WAL".to_owned(), path)),
+            Ok(path) => return Ok(GoodCopy::new("its own WAL", &path)),
             Err(obstacle) => vec![obstacle],
         };
         // An older one would need a replay, which would change it.
         if let Some(path) = self.dirs.received_base()?
             && Some(end_of(self.dirs, &path)?.0) >= self.applied
         {
-            return Ok((path.display().to_string(), path));
+            return Ok(GoodCopy::new(path.display(), &path));
         }
         for member in &self.others {
-            let name = label(member);
-            let fetched = self.ask(member, sources).and_then(|()| {
-                let copy = sources.fetch(member).and_then(|copy| self.adopt(&copy));
-                // Its next copy will be newer.
-                copy.map_err(|obstacle| Obstacle::Passing(format!("{name}: {obstacle}")))
-            });
-            match fetched {
-                Ok(path) => return Ok((format!("the member {name}"), path)),
+            match self.fetch(member, sources) {
+                Ok(path) => return Ok(GoodCopy::new(format!("the member {}", label(member)), &path)),
                 Err(obstacle) => obstacles.push(obstacle),
             }
         }
-        let restored = self.restore(sources).map(|path| ("the backups".to_owned(), path));
-        restored.map_err(|obstacle| no_source(obstacles.into_iter().chain([obstacle])))
+        let path = self.restore_as_last_resort(sources, obstacles)?;
+        Ok(GoodCopy::new("the backups", &path))
+    }
+
+    /// Gets a good copy from another member.
+    fn fetch(&self, member: &Member, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
+        self.ask(member, sources)?;
+        // Whatever is wrong with this copy, the member's next one will be newer.
+        let try_again = |obstacle: Obstacle| Obstacle::Passing(format!("{}: {obstacle}", label(member)));
+        let copy = sources.fetch(member).map_err(try_again)?;
+        self.adopt(&copy)
+            .inspect_err(|_| self.remove(&copy))
+            .map_err(try_again)
     }
 
     /// Builds a data file from nothing but the WAL.
     fn replay_everything(&self) -> Result<PathBuf, Obstacle> {
         if !self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))? {
             let text = "its WAL doesn't reach back to the start of the cluster";
-            return Err(Obstacle::Lasting(text.to_owned()));
+            return Err(Obstacle::lasting(text));
         }
         let path = self.scratch();
-        let replayed = self.catch_up(&path, LogIndex::ZERO);
-        replayed.map(|()| path).map_err(|obstacle| obstacle.of("its WAL"))
+        self.catch_up(&path, LogIndex::ZERO)
+            .map_err(|obstacle| obstacle.of("its WAL"))?;
+        Ok(path)
     }
 
     /// The path for a file that we build. A start removes it, should we crash.
     fn scratch(&self) -> PathBuf {
         // A member that is waiting for a good copy may be building one too.
-        let extension = self.operator.map_or("tmp.replay", |_| "tmp.replayed");
+        let extension = match self.operator {
+            Some(_) => "tmp.replayed",
+            None => "tmp.replay",
+        };
         let path = self.dirs.data_file().with_extension(extension);
-        drop(self.dirs.disk.remove_file(&path));
+        self.remove(&path);
         path
     }
 
-    fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
-        let accept = |witness| match self.confirm(witness) {
-            Err(Obstacle::Passing(_)) => Err(Obstacle::Lasting("the WAL doesn't continue them".to_owned())),
-            confirmed => confirmed,
-        };
-        let mut restore = || {
-            let newest = sources.newest_backup()?;
-            accept(
-                newest
-                    .ok_or_else(|| Obstacle::Lasting("there are none that a member has taken".to_owned()))?,
-            )?;
-            // If that state is damaged, we get an older one, which may be from another history.
-            let (copy, end) = sources.restore()?;
-            accept(end).inspect_err(|_| drop(self.dirs.disk.remove_file(&copy)))?;
-            self.prepare(&copy, false)
-        };
-        restore().map_err(|obstacle| obstacle.of("backups"))
+    /// Gets a good copy from the backups. If that fails, the error also lists the `obstacles` of the other sources.
+    fn restore_as_last_resort(
+        &self,
+        sources: &mut dyn Sources,
+        mut obstacles: Vec<Obstacle>,
+    ) -> Result<PathBuf, Obstacle> {
+        self.restore(sources).map_err(|obstacle| {
+            obstacles.push(obstacle.of("backups"));
+            no_source(&obstacles)
+        })
     }
 
+    fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
+        let Some(newest) = sources.newest_backup()? else {
+            return Err(Obstacle::lasting("there are none that a member has taken"));
+        };
+        self.confirm_backup(newest)?;
+        // If that state is damaged, we get an older one, which may be from another history.
+        let (copy, end) = sources.restore()?;
+        self.confirm_backup(end).inspect_err(|_| self.remove(&copy))?;
+        self.prepare(&copy, Checksums::Optional)?;
+        Ok(copy)
+    }
+
+    /// Like [`Repair::confirm`], except that we don't wait for backups to catch up.
+    fn confirm_backup(&self, end: Witness) -> Result<(), Obstacle> {
+        match self.confirm(end) {
+            Err(Obstacle::Passing(_)) => Err(Obstacle::lasting("the WAL doesn't continue them")),
+            confirmed => confirmed,
+        }
+    }
+
+    /// Checks that a member offers a copy, and that we have its witness.
     fn ask(&self, member: &Member, sources: &mut dyn Sources) -> Result<(), Obstacle> {
-        let witness = sources.ask(member, self.committed.0);
-        (witness.and_then(|witness| self.confirm(witness))).map_err(|obstacle| obstacle.of(&label(member)))
+        sources
+            .ask(member, self.commit_index())
+            .and_then(|witness| self.confirm(witness))
+            .map_err(|obstacle| obstacle.of(&label(member)))
     }
 
     /// Checks that we have the same entry.
     fn confirm(&self, theirs: Witness) -> Result<(), Obstacle> {
+        // Only a member's witness has a term. It always has data, so it also differs from an empty entry that we have
+        // committed there.
+        let must_have_it = theirs.term.is_some() && theirs.index <= self.commit_index();
         match witness(&self.dirs.disk, &self.dirs.wal_dir(), self.last, theirs.index)? {
             Some(ours) if (ours.index, ours.fingerprint) == (theirs.index, theirs.fingerprint) => Ok(()),
-            // A member's witness always has data, so it also differs from an empty entry that we have committed there.
-            Some(ours)
-                if ours.index == theirs.index
-                    || theirs.term.is_some() && theirs.index <= self.committed.0 =>
-            {
-                Err(Obstacle::Lasting("it has another history".to_owned()))
+            Some(ours) if ours.index == theirs.index || must_have_it => {
+                Err(Obstacle::lasting("it has another history"))
             }
             None if self.has_only_snapshot_with(theirs)? => Ok(()),
-            _ => Err(Obstacle::Passing(
-                "it has no entry in common with our WAL".to_owned(),
-            )),
+            _ => Err(Obstacle::passing("it has no entry in common with our WAL")),
         }
     }
 
     /// A member that has just caught up by a snapshot has no entry to compare. As raft does, we then go by the term.
     fn has_only_snapshot_with(&self, theirs: Witness) -> Result<bool, Error> {
         let snapshot = &self.log.snapshot;
-        let (commit, _) = self.committed;
-        let fits = theirs
-            .term
-            .is_some_and(|term| match theirs.index.cmp(&snapshot.index) {
-                Ordering::Equal => term == snapshot.term,
-                Ordering::Less => term < snapshot.term && commit - theirs.index < EMPTY_ENTRIES_MAX,
-                Ordering::Greater => false,
-            });
+        let commit = self.commit_index();
+        let Some(term) = theirs.term else {
+            return Ok(false);
+        };
+        let fits = match theirs.index.cmp(&snapshot.index) {
+            Ordering::Equal => term == snapshot.term,
+            Ordering::Less => term < snapshot.term && commit - theirs.index < EMPTY_ENTRIES_MAX,
+            Ordering::Greater => false,
+        };
         Ok(fits && witness(&self.dirs.disk, &self.dirs.wal_dir(), self.committed, commit)?.is_none())
     }
 
     /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is removed.
-    fn prepare(&self, copy: &Path, needs_checksums: bool) -> Result<PathBuf, Obstacle> {
+    fn prepare(&self, copy: &Path, checksums: Checksums) -> Result<(), Obstacle> {
         let has_checksums =
-            local::open(self.dirs, copy).is_ok_and(|db| db.is_some_and(|db| db.snapshot().has_checksums()));
-        let Some((end, _)) = (self.dirs.end_if_intact(copy)).filter(|_| has_checksums || !needs_checksums)
-        else {
-            drop(self.dirs.disk.remove_file(copy));
-            return Err(Obstacle::Lasting("the copy is damaged too".to_owned()));
-        };
-        self.catch_up(copy, end).map(|()| copy.to_owned())
+            matches!(local::open(self.dirs, copy), Ok(Some(db)) if db.snapshot().has_checksums());
+        match self.dirs.end_if_intact(copy) {
+            Some((end, _)) if has_checksums || checksums == Checksums::Optional => self.catch_up(copy, end),
+            _ => {
+                self.remove(copy);
+                Err(Obstacle::lasting("the copy is damaged too"))
+            }
+        }
     }
 
+    /// What is left of the damaged file, if a copy has to agree with it.
+    fn rows_to_match(&self) -> Option<bbolt::Snapshot> {
+        if self.has_given_up_entries {
+            return None;
+        }
+        if self.live.is_some() {
+            return self.live.clone();
+        }
+        let db = local::open(self.dirs, &self.dirs.data_file()).ok()??;
+        Some(db.snapshot())
+    }
+
+    /// Replays the WAL onto a copy that ends with the entry `end`. A copy that fails is removed.
     fn catch_up(&self, copy: &Path, end: LogIndex) -> Result<(), Obstacle> {
-        let opened = || Some(local::open(self.dirs, &self.dirs.data_file()).ok()??.snapshot());
-        let damaged = (self.live.clone().or_else(opened)).filter(|_| !self.has_given_up_entries);
-        let learners_max = self.operator.map_or(1, |operator| operator.learners_max);
+        let damaged = self.rows_to_match();
+        let learners_max = self
+            .operator
+            .map_or(replay::DEFAULT_LEARNERS_MAX, |operator| operator.learners_max);
         let result = match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end, learners_max) {
             Ok(None) => Ok(()),
-            Ok(Some(index)) => self.unless_accepted(format!(
+            Ok(Some(index)) => self.check_accepted(format!(
                 "nothing shows whether entry {index} was refused, so the result may differ from what clients have seen"
             )),
             Err(error) => Err(error.into()),
         };
-        result.inspect_err(|_| drop(self.dirs.disk.remove_file(copy)))
+        result.inspect_err(|_| self.remove(copy))
     }
 
     /// Makes a member's copy one that the WAL continues, and returns its new path.
     fn adopt(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
-        let adopt = || {
-            let copy = self.prepare(copy, true)?;
-            let end = end_of(self.dirs, &copy)?;
-            if self.dirs.wal_continues(end)? {
-                return Ok(copy);
-            } else if end.0 <= self.committed.0 {
-                return Err(Obstacle::Passing("our WAL doesn't continue its copy".to_owned()));
-            }
-            let opened = Wal::open(&self.dirs.disk, &self.dirs.wal_dir(), &self.log.snapshot);
-            let (wal, recovered) = opened.map_err(Error::from)?;
-            receive(self.dirs, &copy, wal, recovered.hard_state)?;
-            Ok(snapfile::db_path(&disk::parent(&copy), end.0))
-        };
-        adopt().inspect_err(|_| drop(self.dirs.disk.remove_file(copy)))
+        self.prepare(copy, Checksums::Required)?;
+        let end = end_of(self.dirs, copy)?;
+        if self.dirs.wal_continues(end)? {
+            return Ok(copy.to_owned());
+        }
+        let (index, _) = end;
+        if index <= self.commit_index() {
+            return Err(Obstacle::passing("our WAL doesn't continue its copy"));
+        }
+        let opened = Wal::open(&self.dirs.disk, &self.dirs.wal_dir(), &self.log.snapshot);
+        let (wal, recovered) = opened.map_err(Error::from)?;
+        receive(self.dirs, copy, wal, recovered.hard_state)?;
+        Ok(snapfile::db_path(&disk::parent(copy), index))
+    }
+
+    /// Removes a copy that we don't need, if it exists.
+    fn remove(&self, copy: &Path) {
+        debug_assert_ne!(
+            copy,
+            self.dirs.data_file(),
+            "the damaged file is only ever set aside"
+        );
+        let _ = self.dirs.disk.remove_file(copy);
+    }
+
+    fn commit_index(&self) -> LogIndex {
+        self.committed.0
     }
 }
 
@@ -621,7 +712,8 @@ pub fn receive(
     // A start ignores a snapshot record beyond the commit index. A vote only holds for its own term.
     state.commit = index;
     if term > state.term {
-        (state.term, state.vote) = (term, MemberId::NONE);
+        state.term = term;
+        state.vote = MemberId::NONE;
     }
     wal.append(Some(&state), &[])?;
     wal.sync()?;
@@ -629,6 +721,19 @@ pub fn receive(
 }
 
 impl Obstacle {
+    pub(crate) fn lasting(text: &str) -> Obstacle {
+        Obstacle::Lasting(text.to_owned())
+    }
+
+    fn passing(text: &str) -> Obstacle {
+        Obstacle::Passing(text.to_owned())
+    }
+
+    fn is_passing(&self) -> bool {
+        matches!(self, Obstacle::Passing(_))
+    }
+
+    /// Puts the name of a source before the text.
     fn of(self, source: &str) -> Obstacle {
         match self {
             Obstacle::Lasting(text) => Obstacle::Lasting(format!("{source}: {text}")),
@@ -638,15 +743,12 @@ impl Obstacle {
 }
 
 /// It is worth waiting as long as any source may still come round.
-fn no_source(obstacles: impl Iterator<Item = Obstacle>) -> Obstacle {
-    let obstacles = Vec::from_iter(obstacles);
+fn no_source(obstacles: &[Obstacle]) -> Obstacle {
     let text = Vec::from_iter(obstacles.iter().map(Obstacle::to_string)).join("; ");
-    match obstacles
-        .iter()
-        .any(|obstacle| matches!(obstacle, Obstacle::Passing(_)))
-    {
-        true => Obstacle::Passing(text),
-        false => Obstacle::Lasting(text),
+    if obstacles.iter().any(Obstacle::is_passing) {
+        Obstacle::Passing(text)
+    } else {
+        Obstacle::Lasting(text)
     }
 }
 

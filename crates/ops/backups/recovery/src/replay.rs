@@ -5,7 +5,7 @@
 //! touch the damaged file, instead of leaving that to the next start, and compare the result with all that is left of it.
 //! A copy that needs no replay is compared too, because the member that it comes from may have skipped writes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
@@ -21,6 +21,10 @@ use crate::error::Error;
 use crate::exchange::Directories;
 
 const BATCH_BYTES: usize = 4 << 20;
+const BATCH_ENTRIES: usize = 1000;
+
+/// The default of `--max-learners`.
+pub(crate) const DEFAULT_LEARNERS_MAX: usize = 1;
 
 /// What a damaged data file says about the result of its log. A field is `None` if its page can't be read.
 #[derive(Clone, Debug, Default)]
@@ -62,10 +66,10 @@ impl Expected {
 
     /// Whether the cluster has accepted the member that `entry` is about, if we can tell.
     fn has_accepted(&self, entry: &Entry) -> Option<bool> {
-        let accepted = self
-            .accepted
-            .as_ref()
-            .filter(|_| Some(entry.index) <= self.applied)?;
+        if entry.kind != EntryKind::ConfChange || entry.index > self.applied? {
+            return None;
+        }
+        let accepted = self.accepted.as_ref()?;
         let change = ConfChange::decode(entry.data.clone()).ok()?;
         Some(accepted.contains(&MemberId(change.node_id())))
     }
@@ -82,10 +86,8 @@ impl Log {
     pub fn read(dirs: &Directories) -> Result<Log, Error> {
         let disk = &*dirs.disk;
         let dir = dirs.wal_dir();
-        let snapshot = wal::valid_snapshot_records(disk, &dir)?
-            .0
-            .pop()
-            .unwrap_or_default();
+        let (mut records, _) = wal::valid_snapshot_records(disk, &dir)?;
+        let snapshot = records.pop().unwrap_or_default();
         let log = wal::read(disk, &dir, &snapshot)?;
         Ok(Log {
             snapshot,
@@ -103,6 +105,15 @@ impl Log {
         let entry = self.entries.iter().rfind(|entry| entry.0 <= index);
         entry.map_or((self.snapshot.index, self.snapshot.term), |entry| *entry)
     }
+}
+
+/// Applies `entries` to the data file at `path`, without checking the result.
+pub(crate) fn apply_all(path: &Path, rules: Rules, entries: &[Entry]) -> Result<(), backup::Error> {
+    let mut replayer = Replayer::open(path, rules)?;
+    for batch in entries.chunks(BATCH_ENTRIES) {
+        replayer.apply(batch)?;
+    }
+    replayer.finish()
 }
 
 /// Applies the entries that the damaged file had to the copy at `path`, which ends with the entry `end`. For an `end` of
@@ -124,10 +135,14 @@ pub(crate) fn catch_up(
 ) -> Result<Option<LogIndex>, Error> {
     let expected = damaged.map(Expected::of).unwrap_or_default();
     let last = log.last_up_to(expected.applied.unwrap_or(log.commit));
-    if end >= last.0 && end > LogIndex::ZERO {
-        if let Some(damaged) = damaged.filter(|_| expected.applied.is_some_and(|applied| applied <= end)) {
+    let (last_index, _) = last;
+    if end >= last_index && end > LogIndex::ZERO {
+        if let Some(damaged) = damaged
+            && let Some(applied) = expected.applied
+            && applied <= end
+        {
             let copy = dirs.open_read_only(path)?.snapshot();
-            let is_ahead = expected.applied < Some(end);
+            let is_ahead = applied < end;
             expected.check_revision(aside::revision_of(&copy)?.max(Revision(1)), is_ahead)?;
             if damaged.has_checksums() {
                 compare(&copy, damaged, is_ahead)?;
@@ -135,59 +150,95 @@ pub(crate) fn catch_up(
         }
         return Ok(None);
     }
-    let rules = |learners_max| Rules {
-        learners_max,
-        ..Rules::default()
-    };
-    let mut replayer = Replayer::open_on(&dirs.disk, path, rules(1)).map_err(Error::Replay)?;
-    let entries = match end < last.0 {
-        true => CommittedReader::new(dirs.disk.clone(), dirs.wal_dir()).read(end + 1, last)?,
-        false => return replayer.finish().map(|()| None).map_err(Error::Replay),
-    };
-    let entries = entries.ok_or_else(|| {
-        Error::Replay(backup::Error::Replay(format!(
-            "the WAL doesn't continue after entry {end}"
-        )))
-    })?;
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    let mut doubtful_member = None;
-    let mut doubts = replayer.collect_doubts().requests;
-    for entry in entries {
-        let entry = entry?;
-        let index = entry.index;
-        let is_change = entry.kind == EntryKind::ConfChange;
-        let is_accepted = is_change.then(|| expected.has_accepted(&entry)).flatten();
-        bytes += entry.data.len() + size_of::<Entry>();
-        batch.push(entry);
-        if !is_change && bytes < BATCH_BYTES && index < last.0 {
-            continue;
-        }
-        replayer.set_rules(rules(
-            is_accepted.map_or(learners_max, |yes| if yes { usize::MAX } else { 0 }),
-        ));
-        replayer
-            .apply(&std::mem::take(&mut batch))
-            .map_err(Error::Replay)?;
-        bytes = 0;
-        let found = replayer.collect_doubts();
-        doubtful_member = doubtful_member.or(found.learner.filter(|_| is_accepted.is_none()));
-        for (revision, index) in found.requests {
-            doubts.entry(revision).or_insert(index);
-        }
+    let mut replayer =
+        Replayer::open_on(&dirs.disk, path, rules(DEFAULT_LEARNERS_MAX)).map_err(Error::Replay)?;
+    if end >= last_index {
+        // There are no entries yet, so the new, empty file is the result.
+        return replayer.finish().map(|()| None).map_err(Error::Replay);
     }
-    if let Some(damaged) = damaged.filter(|_| expected.applied == Some(last.0)) {
+    let mut reader = CommittedReader::new(dirs.disk.clone(), dirs.wal_dir());
+    let Some(entries) = reader.read(end + 1, last)? else {
+        let text = format!("the WAL doesn't continue after entry {end}");
+        return Err(Error::Replay(backup::Error::Replay(text)));
+    };
+    let mut uncertain = replay(&mut replayer, entries, last_index, &expected, learners_max)?;
+    if let Some(damaged) = damaged
+        && expected.applied == Some(last_index)
+    {
         let (_, _, revision) = replayer.position();
         expected.check_revision(revision, false)?;
         // Without checksums, a row that differs is more likely to be damaged itself.
-        if damaged.has_checksums() || !doubts.is_empty() {
+        if damaged.has_checksums() || !uncertain.requests.is_empty() {
             let replayed = replayer.flush().map_err(Error::Replay)?;
             let unreadable = compare(&replayed, damaged, false)?;
-            doubts.retain(|revision, _| unreadable.iter().any(|range| range.contains(revision)));
+            uncertain
+                .requests
+                .retain(|revision, _| unreadable.iter().any(|range| range.contains(revision)));
         }
     }
     replayer.finish().map_err(Error::Replay)?;
-    Ok(doubts.into_values().next().or(doubtful_member))
+    Ok(uncertain.requests.into_values().next().or(uncertain.learner))
+}
+
+/// The replayed entries that may have had another outcome in the cluster.
+struct Uncertain {
+    /// The first such request at each revision.
+    requests: BTreeMap<Revision, LogIndex>,
+    /// The first refused learner about which the damaged file says nothing.
+    learner: Option<LogIndex>,
+}
+
+/// Applies `entries`, which end with the entry `last`.
+fn replay(
+    replayer: &mut Replayer,
+    entries: impl Iterator<Item = Result<Entry, wal::Error>>,
+    last: LogIndex,
+    expected: &Expected,
+    learners_max: usize,
+) -> Result<Uncertain, Error> {
+    let mut uncertain = Uncertain {
+        requests: replayer.collect_doubts().requests,
+        learner: None,
+    };
+    let mut batch = Vec::new();
+    let mut bytes = 0;
+    for entry in entries {
+        let entry = entry?;
+        let is_accepted = expected.has_accepted(&entry);
+        bytes += entry.data.len() + size_of::<Entry>();
+        // Each membership change needs its own rules, so a batch can't have two.
+        let ends_batch = entry.kind == EntryKind::ConfChange || bytes >= BATCH_BYTES || entry.index >= last;
+        batch.push(entry);
+        if !ends_batch {
+            continue;
+        }
+        // If we know what the cluster has decided, choose a limit that forces the same decision.
+        let limit = match is_accepted {
+            Some(true) => usize::MAX,
+            Some(false) => 0,
+            None => learners_max,
+        };
+        replayer.set_rules(rules(limit));
+        replayer.apply(&batch).map_err(Error::Replay)?;
+        batch.clear();
+        bytes = 0;
+
+        let found = replayer.collect_doubts();
+        if is_accepted.is_none() {
+            uncertain.learner = uncertain.learner.or(found.learner);
+        }
+        for (revision, index) in found.requests {
+            uncertain.requests.entry(revision).or_insert(index);
+        }
+    }
+    Ok(uncertain)
+}
+
+fn rules(learners_max: usize) -> Rules {
+    Rules {
+        learners_max,
+        ..Rules::default()
+    }
 }
 
 /// The names of a bucket's rows, if they can be read. Releases differ in how they encode the values.
@@ -206,13 +257,25 @@ fn names(rows: &Snapshot, bucket: &str) -> Option<Vec<Vec<u8>>> {
 /// only the history of its keys can be compared. Returns the revisions for which the damaged file doesn't show which write
 /// came next.
 fn compare(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Range<Revision>>, Error> {
+    if !is_ahead {
+        compare_names(copy, damaged)?;
+    }
+    compare_keys(copy, damaged, is_ahead)
+}
+
+fn compare_names(copy: &Snapshot, damaged: &Snapshot) -> Result<(), Error> {
     for bucket in [schema::AUTH_USERS, schema::AUTH_ROLES, schema::LEASE] {
-        if !is_ahead && names(damaged, bucket).is_some_and(|theirs| names(copy, bucket) != Some(theirs)) {
+        if names(damaged, bucket).is_some_and(|theirs| names(copy, bucket) != Some(theirs)) {
             return Err(Error::Contradiction(format!(
                 "it differs from the damaged file in the bucket {bucket}"
             )));
         }
     }
+    Ok(())
+}
+
+/// Walks through the revisions of both files in order. See [`compare`].
+fn compare_keys(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Range<Revision>>, Error> {
     let cursor = |rows: &Snapshot| rows.cursor(schema::KEY.as_bytes(), Wait::Block);
     let in_copy = schema::compactions(copy)?;
     let in_damaged = schema::compactions(damaged)?;
@@ -225,47 +288,68 @@ fn compare(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Ra
         };
         Some(key.rev.main) <= scheduled && (key.tombstone || finished < scheduled)
     };
-    let mut ours = cursor(copy)?;
-    let mut theirs = cursor(damaged).ok();
-    let mut row = ours.first()?;
+    let mut copy_cursor = cursor(copy)?;
+    let mut damaged_cursor = cursor(damaged).ok();
+    let mut copy_row = copy_cursor.first()?;
+    // All rows with smaller names have been compared or skipped.
     let mut from = Vec::new();
-    let mut unreadable = Vec::new();
+    // The last revision on which both files agree, and whether we have skipped anything since.
     let mut confirmed = Revision::ZERO;
     let mut has_skipped = false;
+    let mut unreadable = Vec::new();
     loop {
         // Each step is a new search, because a cursor can't go on after a damaged page.
-        let found = theirs.as_mut().and_then(|cursor| cursor.seek(&from).ok());
-        let Some(found) = found.filter(|found| found.as_ref().is_none_or(|(key, _)| *key >= from)) else {
-            has_skipped = true;
-            match &row {
-                Some((key, _)) if from < *key => from = key.to_vec(),
-                Some((key, _)) => (from, row) = ([&key[..], &[0]].concat(), ours.next()?),
-                None => break,
+        let damaged_row = match damaged_cursor.as_mut().map(|cursor| cursor.seek(&from)) {
+            Some(Ok(None)) => None,
+            Some(Ok(Some((name, value)))) if name >= from => Some((name, value)),
+            // The page is unreadable or out of order. The copy's rows show us where to try next.
+            _ => {
+                has_skipped = true;
+                let Some((name, _)) = &copy_row else { break };
+                if from < *name {
+                    from = name.to_vec();
+                } else {
+                    from = successor(name);
+                    copy_row = copy_cursor.next()?;
+                }
+                continue;
             }
-            continue;
         };
-        let next = row.iter().chain(&found).min().cloned();
-        let Some((name, _)) = next.filter(|_| found.is_some() || !is_ahead) else {
+        if damaged_row.is_none() && is_ahead {
+            break;
+        }
+        let Some((name, _)) = copy_row.iter().chain(&damaged_row).min().cloned() else {
             break;
         };
         let key = RevKey::decode(&name)?;
-        let [is_ours, is_theirs] = [&row, &found].map(|it| it.as_ref().is_some_and(|(key, _)| *key == name));
-        if row == found {
-            unreadable.extend(std::mem::take(&mut has_skipped).then_some(confirmed..key.rev.main));
+        let is_in_copy = copy_row.as_ref().is_some_and(|(found, _)| *found == name);
+        let is_in_damaged = damaged_row.as_ref().is_some_and(|(found, _)| *found == name);
+        if copy_row == damaged_row {
+            if has_skipped {
+                unreadable.push(confirmed..key.rev.main);
+            }
+            has_skipped = false;
             confirmed = key.rev.main;
-        } else if is_ours && is_theirs || !is_left_over(key, is_ours) {
+        } else if (is_in_copy && is_in_damaged) || !is_left_over(key, is_in_copy) {
             return Err(Error::Contradiction(format!(
                 "it differs from the damaged file at revision {}",
                 key.rev.main
             )));
         }
-        from = [&name[..], &[0]].concat();
-        if is_ours {
-            row = ours.next()?;
+        from = successor(&name);
+        if is_in_copy {
+            copy_row = copy_cursor.next()?;
         }
     }
-    unreadable.extend(has_skipped.then_some(confirmed..Revision::MAX));
+    if has_skipped {
+        unreadable.push(confirmed..Revision::MAX);
+    }
     Ok(unreadable)
+}
+
+/// The smallest row name after `name`.
+fn successor(name: &[u8]) -> Vec<u8> {
+    [name, &[0]].concat()
 }
 
 #[cfg(test)]

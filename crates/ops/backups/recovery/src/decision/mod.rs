@@ -55,9 +55,18 @@ pub struct Situation {
     /// Whether the plan will only be shown. In that case, it is fine if a leaderless minority is still running.
     pub is_preview: bool,
     /// Whether the operator has asked for a copy or for a replacement, if they have said so.
-    pub is_copy: Option<bool>,
+    pub purpose: Option<Purpose>,
     /// Whether the member has a backup target, even if we were told to ignore it.
     pub has_target: bool,
+}
+
+/// What a new cluster is for. Only the operator can know that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// It leaves the old cluster alone, as in a restore drill.
+    Copy,
+    /// It takes over, so the old cluster must refuse writes if it comes back.
+    Replacement,
 }
 
 /// The result of a request to one URL.
@@ -210,13 +219,13 @@ impl Situation {
 
     /// Whether the operator has explicitly asked for a copy.
     pub fn wants_copy(&self) -> bool {
-        self.is_copy == Some(true)
+        self.purpose == Some(Purpose::Copy)
     }
 
     /// Whether the operator still has to choose between a copy and a replacement. Without a target, confirming that the other
     /// members are gone declares a replacement.
     pub fn lacks_purpose(&self) -> bool {
-        self.has_target && self.is_copy.is_none()
+        self.has_target && self.purpose.is_none()
     }
 
     /// Whether this machine has neither data nor the address of an old member.
@@ -361,7 +370,7 @@ impl Situation {
             ))
         };
         let cluster_id = self.restored_id.or(self.cluster_id);
-        if self.is_file_foreign && self.is_copy == Some(false) {
+        if self.is_file_foreign && self.purpose == Some(Purpose::Replacement) {
             return Err(Refusal::UnknownCluster);
         }
         Ok(Plan {

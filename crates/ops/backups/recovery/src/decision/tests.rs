@@ -496,11 +496,11 @@ fn a_longer_backup_from_before_the_last_request_is_another_history() {
 
 #[test]
 fn only_a_copy_on_a_spare_machine_is_made_beside_a_running_cluster() {
-    for (is_copy, is_empty, url, is_allowed) in [
-        (Some(true), true, "spare", true),
-        (Some(true), true, "old", false),
-        (Some(true), false, "spare", false),
-        (Some(false), true, "spare", false),
+    for (purpose, is_empty, url, is_allowed) in [
+        (Some(Purpose::Copy), true, "spare", true),
+        (Some(Purpose::Copy), true, "old", false),
+        (Some(Purpose::Copy), false, "spare", false),
+        (Some(Purpose::Replacement), true, "spare", false),
         (None, true, "spare", false),
     ] {
         let mut seen = with_running_peer(OLD, MemberId(2));
@@ -509,7 +509,7 @@ fn only_a_copy_on_a_spare_machine_is_made_beside_a_running_cluster() {
             peer_urls: vec!["old".into()],
             ..Default::default()
         });
-        seen.is_copy = is_copy;
+        seen.purpose = purpose;
         seen.peer_urls = vec![url.into()];
         if is_empty {
             seen.local.files = Files::Empty;
@@ -517,7 +517,7 @@ fn only_a_copy_on_a_spare_machine_is_made_beside_a_running_cluster() {
         assert_eq!(
             seen.check_stopped().is_ok(),
             is_allowed,
-            "{is_copy:?}, {is_empty}, {url}"
+            "{purpose:?}, {is_empty}, {url}"
         );
     }
 }

@@ -8,7 +8,7 @@ use mvcc::{Store, StoreOptions};
 use types::{ClusterId, MemberId, Revision};
 
 use super::{Goal, Recovery};
-use crate::decision::{Probe, Response};
+use crate::decision::Response;
 use crate::error::Error;
 use crate::local::Files;
 use crate::refusal::Refusal;
@@ -19,6 +19,10 @@ const GIVE_SETTINGS: &str = "give the settings of this member: export its ETCD_ 
 
 const JOIN_LOGIN: &str = "Authentication is on, so this member needs a user with the root role to join: set ETCD_JOIN_USER and \
                           ETCD_JOIN_PASSWORD_FILE, or join-user and join-password-file in a configuration file.";
+
+const OLD_USERS: &str = "Authentication: users and passwords are as old as the data.";
+const OTHERS_LOGIN: &str = "Other members need a user with the root role to join: ETCD_JOIN_USER and ETCD_JOIN_PASSWORD_FILE, or \
+                            join-user and join-password-file in a configuration file.";
 
 /// An interrupted recovery may be finished long after the operator has confirmed that the other members are gone.
 const OUTDATED_PLAN: &str = "Warning: this plan dates from before the interruption. If the old cluster is serving again, the new one \
@@ -67,13 +71,7 @@ impl Recovery<'_> {
     fn after_refusal(&self, refusal: &Refusal) -> String {
         let stop = self.installation.kind.stop();
         let join = self.installation.command("rejoin");
-        let needs_data =
-            matches!(self.seen.local.files, Files::Damaged(_) | Files::Empty) || self.seen.is_removed();
         let keep = self.how_to_keep_data();
-        let given = match &self.options.goal {
-            Goal::Rejoin(urls) => urls.join(","),
-            _ => String::new(),
-        };
         match refusal {
             Refusal::HasLeader if matches!(self.options.goal, Goal::Rejoin(_)) => format!(
                 "this member's cluster runs, and the URLs lead to another one. To repair this member, give the client URLs of its own \
@@ -84,39 +82,22 @@ impl Recovery<'_> {
                 "for a restore drill, leave the cluster running and add --as=copy. To replace the cluster, stop all members first".to_owned()
             }
             Refusal::HasLeader | Refusal::HasQuorum if self.seen.backup_is_selected => {
-                format!("stop all members first: {stop}. 'mainstay undo PREFIX' brings keys back without that")
+                format!("stop all members first: {stop}. 'mainstay undo PREFIX --prefix' brings keys back without that")
             }
-            Refusal::HasLeader if needs_data => {
-                format!("the other members are running. To move the files here aside and copy the data from them, run: {join}")
-            }
-            Refusal::HasLeader if !self.seen.unlisting_urls.is_empty() => format!(
-                "the cluster no longer lists this member, so it cannot start with these files. If --force-new-cluster has \
-                 removed it, they may have writes that the cluster lacks. Once you have checked that, move them aside and join \
-                 again: {join}"
-            ),
-            // The cluster remembers entries from this member that its files lack. Usually the files were rolled back, but
-            // they may also be the last of a history that the cluster has since lost, and we can't tell which.
-            Refusal::HasLeader if self.seen.local.cannot_follow && self.seen.local.files != Files::InUse => format!(
-                "starting this member again won't help. Its files are out of date, as after its volume was rolled back or \
-                 restored. Check that the running cluster has your data. If it doesn't, keep these files and see \
-                 docs/runbooks/quorum-loss.md. If it does, move these files aside and join again: {join}"
-            ),
-            Refusal::HasLeader => "if a member is stopped, start it. If it has lost its data, or stops again because its files \
-                 are out of date, run 'mainstay rejoin' on its machine"
-                .to_owned(),
+            Refusal::HasLeader => self.how_to_return_to_cluster(),
             Refusal::DataLost { .. } | Refusal::OtherHistory => format!(
                 "do not start or replace this member: it may have the only copy. {}To keep its data, {keep}. Only if the \
                  others have all the data that you need, give up this member's writes with '{}'",
                 self.compare_revisions(self.highest_revision_of(true)),
-                self.installation.command(&format!("{} --accept-loss", format!("rejoin {given}").trim_end()))
+                self.rejoin_command(&self.given_urls_to_join(), "--accept-loss")
             ),
             Refusal::HasQuorum => {
-                let own = self.config().advertise_client_urls.iter().map(ToString::to_string);
-                let listed = self.seen.members.iter().flat_map(|member| member.client_urls.first().cloned());
+                let mut urls = BTreeSet::from_iter(self.own_client_urls());
+                urls.extend(self.seen.members.iter().filter_map(|member| member.client_urls.first().cloned()));
                 format!(
                     "no data is lost so far. If the members' addresses have changed, or their logs speak of another history, stop \
                      all members, and run this command on the one with the best data. Otherwise, check the peer URLs above, and certificates, clocks and disks: {}",
-                    self.client_command(BTreeSet::from_iter(own.chain(listed)).into_iter().collect(), "doctor")
+                    self.client_command(Vec::from_iter(urls), "doctor")
                 )
             }
             Refusal::Running(_) => {
@@ -243,33 +224,63 @@ impl Recovery<'_> {
         }
     }
 
+    /// What this member needs if its cluster is running without it.
+    fn how_to_return_to_cluster(&self) -> String {
+        let local = &self.seen.local;
+        let join = self.installation.command("rejoin");
+        if matches!(local.files, Files::Damaged(_) | Files::Empty) || self.seen.is_removed() {
+            format!(
+                "the other members are running. To move the files here aside and copy the data from them, run: {join}"
+            )
+        } else if !self.seen.unlisting_urls.is_empty() {
+            format!(
+                "the cluster no longer lists this member, so it cannot start with these files. If --force-new-cluster has \
+                 removed it, they may have writes that the cluster lacks. Once you have checked that, move them aside and join \
+                 again: {join}"
+            )
+        } else if local.cannot_follow && local.files != Files::InUse {
+            // The cluster remembers entries from this member that its files lack. Usually the files were rolled back, but
+            // they may also be the last of a history that the cluster has since lost, and we can't tell which.
+            format!(
+                "starting this member again won't help. Its files are out of date, as after its volume was rolled back or \
+                 restored. Check that the running cluster has your data. If it doesn't, keep these files and see \
+                 docs/runbooks/quorum-loss.md. If it does, move these files aside and join again: {join}"
+            )
+        } else {
+            "if a member is stopped, start it. If it has lost its data, or stops again because its files \
+                 are out of date, run 'mainstay rejoin' on its machine"
+                .to_owned()
+        }
+    }
+
+    /// The command line for `rejoin`. Both arguments may be empty.
+    fn rejoin_command(&self, urls: &str, flags: &str) -> String {
+        let mut words = vec!["rejoin", urls.trim_end(), flags];
+        words.retain(|word| !word.is_empty());
+        self.installation.command(&words.join(" "))
+    }
+
     /// A command line that repeats what the operator has said about the backups.
     fn command_with_backups(&self, words: &str) -> String {
-        let own = self.config().backup.as_ref();
-        let flags = [
-            (
-                "backup-target",
-                &self.options.backup_target,
-                own.map(|own| &own.target),
-            ),
-            (
-                "backup-key-file",
-                &self.options.key_file,
-                own.map(|own| &own.key_file),
-            ),
-        ];
-        let given = flags.into_iter().filter_map(|(name, value, usual)| {
-            let value = value.as_ref().filter(|value| Some(*value) != usual)?;
-            Some(format!(" --{name}={}", installation::quote(value)))
-        });
-        self.installation
-            .command(&format!("{words}{}", String::from_iter(given)))
+        let configured = self.config().backup.as_ref();
+        let mut words = words.to_owned();
+        if let Some(target) = &self.options.backup_target
+            && configured.is_none_or(|backup| backup.target != *target)
+        {
+            words += &format!(" --backup-target={}", installation::quote(target));
+        }
+        if let Some(file) = &self.options.key_file
+            && configured.is_none_or(|backup| backup.key_file != *file)
+        {
+            words += &format!(" --backup-key-file={}", installation::quote(file));
+        }
+        self.installation.command(&words)
     }
 
     /// What a member needs in order to join, if its old data shows that the cluster uses authentication.
     pub(super) fn login_step(&self) -> Option<String> {
         let is_on = mvcc::schema::auth_enabled(&self.seen.local.db.as_ref()?.snapshot()).ok()?;
-        (is_on && self.config().auto_cluster.is_none()).then(|| JOIN_LOGIN.to_owned())
+        (is_on && self.joins_as_client()).then(|| JOIN_LOGIN.to_owned())
     }
 
     /// Whether this member has data, and is the only voter that it knows. A running member's list may be unknown.
@@ -283,25 +294,27 @@ impl Recovery<'_> {
 
     /// How to continue with this member's data, as a clause.
     fn how_to_keep_data(&self) -> String {
-        match self.seen.local.member_id.is_some_and(MemberId::is_replica) {
-            true => format!(
-                "stop all members, save this replica's data with 'mainstay utl inspect {}{} --save=replica.db', copy that \
+        if self.seen.local.member_id.is_some_and(MemberId::is_replica) {
+            let wal_flag = match &self.dirs.wal {
+                Some(dir) => format!(" --wal-dir={}", dir.display()),
+                None => String::new(),
+            };
+            format!(
+                "stop all members, save this replica's data with 'mainstay utl inspect {}{wal_flag} --save=replica.db', copy that \
                  file to a voter's machine, and there run 'mainstay recover --snapshot=replica.db --cluster-id={:x}'",
                 self.dirs.data.display(),
-                self.dirs
-                    .wal
-                    .as_ref()
-                    .map_or(String::new(), |dir| format!(" --wal-dir={}", dir.display())),
                 self.seen.local.cluster_id.unwrap_or_default()
-            ),
-            false if self.is_only_voter() => format!(
+            )
+        } else if self.is_only_voter() {
+            format!(
                 "stop the other members, and on each of their machines run 'mainstay rejoin {}'",
                 self.own_client_url()
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "stop all members, and run '{}' here",
                 self.installation.command("recover")
-            ),
+            )
         }
     }
 
@@ -310,20 +323,13 @@ impl Recovery<'_> {
         // Name that cluster, because the settings may lead to several.
         let listed = self.listed_urls.get(url).into_iter().flatten();
         let urls = Vec::from_iter(listed.filter(|url| **url != self.own_client_url()).cloned()).join(",");
-        let words = format!("rejoin {urls}").trim_end().to_owned();
-        let join = self.installation.command(&words);
-        let theirs = self.highest_revision_of(false);
-        let has_leader =
-            (self.seen.probes.iter()).any(|probe| probe.url == url && probe.response.has_leader());
-        let has_data = !matches!(self.seen.local.files, Files::Empty) || self.seen.backup_is_selected;
-        let replaced = self.stored_fence().unwrap_or_default().standing;
-        let is_replaced = |probe: &Probe| matches!(probe.response, Response::Member { cluster_id: Some(id), .. } if replaced.replaces().contains(&id));
-        if self
-            .seen
-            .probes
+        let join = self.rejoin_command(&urls, "");
+        let probes = &self.seen.probes;
+        let has_leader = probes
             .iter()
-            .any(|probe| probe.url == url && is_replaced(probe))
-        {
+            .any(|probe| probe.url == url && probe.response.has_leader());
+        let has_data = self.seen.local.files != Files::Empty || self.seen.backup_is_selected;
+        if self.has_replaced_cluster_at(url) {
             return format!(
                 "This member was recovered from that cluster, which should have stayed down. Stop its members now, and on \
                  each of their machines, run: mainstay rejoin {}",
@@ -337,43 +343,53 @@ impl Recovery<'_> {
         }
         let joining =
             format!("If that cluster has your data, set this member's aside and join it with '{join}'");
-        let is_alone = self.is_only_voter();
         let keep = self.how_to_keep_data();
         let keeping =
             format!("If its members have started on empty disks, this may be the last copy, so {keep}");
+        let theirs = self.highest_revision_of(false);
         let facts = self.compare_revisions(theirs);
-        match is_alone
-            || theirs
-                .zip(self.own_revision())
-                .is_some_and(|(theirs, own)| theirs >= own)
-        {
-            true => format!("{facts}{joining}. {keeping}"),
-            false => format!("{facts}{keeping}. {joining}"),
+        let has_reached_us = theirs
+            .zip(self.own_revision())
+            .is_some_and(|(theirs, own)| theirs >= own);
+        if self.is_only_voter() || has_reached_us {
+            format!("{facts}{joining}. {keeping}")
+        } else {
+            format!("{facts}{keeping}. {joining}")
         }
+    }
+
+    /// Whether this member's cluster was made to replace the one that responds at `url`.
+    fn has_replaced_cluster_at(&self, url: &str) -> bool {
+        let standing = self.stored_fence().unwrap_or_default().standing;
+        self.seen.probes.iter().any(|probe| match probe.response {
+            Response::Member {
+                cluster_id: Some(id), ..
+            } => probe.url == url && standing.replaces().contains(&id),
+            _ => false,
+        })
     }
 
     /// A sentence with a trailing space, if both revisions are known.
     fn compare_revisions(&self, theirs: Option<Revision>) -> String {
-        theirs
-            .zip(self.own_revision())
-            .map_or(String::new(), |(theirs, own)| {
+        match (theirs, self.own_revision()) {
+            (Some(theirs), Some(own)) => {
                 format!("The running cluster is at revision {theirs}, and this member at {own}. ")
-            })
+            }
+            _ => String::new(),
+        }
     }
 
     fn accept_loss_command(&self) -> String {
-        self.sources.archive.as_ref().map_or_else(String::new, |archive| {
-            format!(
-                "{} --cluster-id={:x}",
-                archive.location.command("accept-loss"),
-                archive.cluster_id
-            )
-        })
+        let Some(archive) = &self.sources.archive else {
+            return String::new();
+        };
+        let command = archive.location.command("accept-loss");
+        format!("{command} --cluster-id={:x}", archive.cluster_id)
     }
 
     /// Extends advice to suggest `--no-backup`, and says what data that would give up.
     fn offer_no_backup(&self, first: &str) -> String {
-        let own = self.seen.local.survivor().map(|survivor| survivor.last().0);
+        let own = self.seen.local.survivor().map(|survivor| survivor.last_index());
         let offer = match (self.sources.newest, own) {
             // The indexes of two histories can't be compared.
             _ if !self.sources.lost.is_empty() => {
@@ -394,16 +410,13 @@ impl Recovery<'_> {
 
     fn other_sources(&self) -> String {
         let mut text = "recover on another member, or from the backup by --at=latest".to_owned();
-        if self
-            .seen
-            .local
-            .db
-            .as_ref()
-            .is_some_and(|db| db.damage().is_some())
-        {
+        let Some(db) = &self.seen.local.db else {
+            return text;
+        };
+        if db.damage().is_some() {
             text += ". Otherwise, --snapshot names a backup that you have saved yourself, and docs/runbooks/corruption.md has \
                      the last resort, under \"The cluster has only one member\"";
-        } else if self.seen.local.db.is_some() {
+        } else {
             text += &format!(
                 ". The last resort is --snapshot={}",
                 self.dirs.data_file().display()
@@ -414,11 +427,7 @@ impl Recovery<'_> {
 
     /// The member's client URL, preferably one that other machines can reach.
     fn own_client_url(&self) -> String {
-        let urls = self
-            .config()
-            .advertise_client_urls
-            .iter()
-            .map(ToString::to_string);
+        let urls = self.own_client_urls().into_iter();
         urls.min_by_key(|url| membership::plan::is_loopback(std::slice::from_ref(url)))
             .unwrap_or_default()
     }
@@ -534,46 +543,50 @@ impl Recovery<'_> {
 
     pub(super) fn steps_after_resuming(&self) -> Result<Vec<String>, Error> {
         let local = &self.seen.local;
-        Ok(
-            match (local.cluster_id, &local.db, self.configured_urls_to_join()) {
-                (Some(id), Some(db), _) => {
-                    let is_copy = self.has_made_copy();
-                    let warning = (!is_copy).then(|| OUTDATED_PLAN.to_owned());
-                    let steps = self.steps_for_new_cluster(id, is_copy, &for_clients(db)?);
-                    warning.into_iter().chain(steps).collect()
-                }
-                (_, _, Some(urls)) => self.steps_to_join(&urls),
-                _ => vec![format!(
-                    "For the remaining steps, run:  {}",
-                    self.installation.command("rejoin")
-                )],
-            },
-        )
+        // An interrupted `recover` leaves the files of a new cluster, and an interrupted `rejoin` leaves none.
+        if let (Some(id), Some(db)) = (local.cluster_id, &local.db) {
+            let is_copy = self.has_made_copy();
+            let mut steps = self.steps_for_new_cluster(id, is_copy, &self.advice_for_clients(db)?);
+            if !is_copy {
+                steps.insert(0, OUTDATED_PLAN.to_owned());
+            }
+            return Ok(steps);
+        }
+        if let Some(urls) = self.configured_urls_to_join() {
+            return Ok(self.steps_to_join(&urls));
+        }
+        let rejoin = self.installation.command("rejoin");
+        Ok(vec![format!("For the remaining steps, run:  {rejoin}")])
+    }
+
+    /// Opens the store as a starting member would, and returns advice for the well-known clients whose keys it contains,
+    /// and about authentication.
+    pub(super) fn advice_for_clients(&self, db: &Db) -> Result<Vec<&'static str>, Error> {
+        let (store, _) = Store::open(db.clone(), StoreOptions::default())?;
+        let mut advice = Vec::new();
+        for (prefix, text) in CLIENTS {
+            let end = client::prefix_end(prefix.as_bytes());
+            if store.reader().count(prefix.as_bytes(), &end, store.revision()) > 0 {
+                advice.push(text);
+            }
+        }
+        if mvcc::schema::auth_enabled(&db.snapshot())? {
+            advice.push(OLD_USERS);
+            if self.joins_as_client() {
+                advice.push(OTHERS_LOGIN);
+            }
+        }
+        Ok(advice)
+    }
+
+    /// Whether members have to ask to be added, which may need a login. With `--auto-cluster`, the leader adds them itself.
+    fn joins_as_client(&self) -> bool {
+        self.config().auto_cluster.is_none()
     }
 
     pub(super) fn start_step(&self) -> String {
         format!("Start this member:  {}", self.installation.start())
     }
-}
-
-/// Opens the store as a starting member would, and returns advice for the well-known clients whose keys it contains.
-pub(super) fn for_clients(db: &Db) -> Result<Vec<&'static str>, Error> {
-    let (store, _) = Store::open(db.clone(), StoreOptions::default())?;
-    let has = |prefix: &[u8]| {
-        store
-            .reader()
-            .count(prefix, &client::prefix_end(prefix), store.revision())
-            > 0
-    };
-    let found = CLIENTS.iter().filter(|(prefix, _)| has(prefix.as_bytes()));
-    let mut advice: Vec<&str> = found.map(|(_, text)| *text).collect();
-    if mvcc::schema::auth_enabled(&db.snapshot())? {
-        advice.push(
-            "Authentication: users and passwords are as old as the data. Other members need a user with the root role to join: \
-             ETCD_JOIN_USER and ETCD_JOIN_PASSWORD_FILE, or join-user and join-password-file in a configuration file.",
-        );
-    }
-    Ok(advice)
 }
 
 /// There is only more than one after an upgrade from 1.2, or if the disk was full.

@@ -11,7 +11,7 @@ use super::{Outcome, Recovery, staging};
 use crate::error::Error;
 use crate::local::Files;
 use crate::refusal::Refusal;
-use crate::repair::{self, Obstacle, Operator, Repair, Sources, Witness};
+use crate::repair::{self, GoodCopy, Obstacle, Operator, Repair, Sources, Witness};
 
 impl Recovery<'_> {
     /// Replaces a damaged data file, and sets damaged `.snap` files aside. The member keeps its identity, and loses no
@@ -27,18 +27,23 @@ impl Recovery<'_> {
         };
         let mut outcome = Outcome::default();
         if self.seen.local.has_damaged_data_file {
-            let (source, copy) =
-                (self.find_copy()).map_err(|obstacle| Refusal::NoRepair(obstacle.to_string()))?;
+            let GoodCopy { source, path: copy } = self
+                .find_copy()
+                .map_err(|obstacle| Refusal::NoRepair(obstacle.to_string()))?;
             self.show("Repair", format!("The data comes from {source}."));
             self.set_owner(&copy)?;
             self.seen.local.db = None;
             outcome.damaged_file =
                 repair::install(&self.dirs, &copy, aside::Reason::Rebuild, staging::unix_ms())?;
-            outcome.damaged_file.iter().for_each(|file| self.hand_over(file));
+            if let Some(file) = &outcome.damaged_file {
+                self.hand_over(file);
+            }
         } else if snapshot_files.is_empty() {
             return Err(Refusal::NothingToRepair.into());
         }
-        (snapshot_files.iter()).try_for_each(|path| self.dirs.set_aside(path))?;
+        for path in &snapshot_files {
+            self.dirs.set_aside(path)?;
+        }
         outcome.next_steps = self.steps_after_repair();
         Ok(outcome)
     }
@@ -54,8 +59,8 @@ impl Recovery<'_> {
             return Ok(());
         }
         match self.find_copy() {
-            Ok((_, copy)) => {
-                repair::discard(&self.dirs, &copy);
+            Ok(copy) => {
+                repair::discard(&self.dirs, &copy.path);
                 Err(Refusal::Repairable)
             }
             Err(obstacle) => {
@@ -77,7 +82,7 @@ impl Recovery<'_> {
             && !self.dirs.damaged_snapshot_files()?.is_empty())
     }
 
-    fn find_copy(&self) -> Result<(String, PathBuf), Obstacle> {
+    fn find_copy(&self) -> Result<GoodCopy, Obstacle> {
         let operator = Operator {
             accepts_loss: self.options.accepts_loss,
             learners_max: usize::try_from(self.config().max_learners).unwrap_or(0),
@@ -92,13 +97,14 @@ struct Backups<'a>(&'a Recovery<'a>);
 impl Backups<'_> {
     fn archive(&self) -> Result<Option<Archive>, Obstacle> {
         let own_id = self.0.seen.local.cluster_id;
-        Ok((self.0.open_archive()?).filter(|archive| Some(ClusterId(archive.cluster_id)) == own_id))
+        let archive = self.0.open_archive()?;
+        Ok(archive.filter(|archive| Some(ClusterId(archive.cluster_id)) == own_id))
     }
 }
 
 impl Sources for Backups<'_> {
     fn ask(&mut self, _: &Member, _: LogIndex) -> Result<Witness, Obstacle> {
-        Err(Obstacle::Lasting("only a server can copy its data".to_owned()))
+        Err(Obstacle::lasting("only a server can copy its data"))
     }
 
     fn fetch(&mut self, _: &Member) -> Result<PathBuf, Obstacle> {
@@ -111,7 +117,9 @@ impl Sources for Backups<'_> {
 
     fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
         let recovery = self.0;
-        let archive = (self.archive()?).ok_or_else(|| Obstacle::Lasting("there are none".to_owned()))?;
+        let Some(archive) = self.archive()? else {
+            return Err(Obstacle::lasting("there are none"));
+        };
         let path = recovery.dirs.data_file().with_extension("tmp.restored");
         let observer = recovery.observer;
         let progress = |step, bytes, total| observer(super::Event::Progress { step, bytes, total });

@@ -3,9 +3,9 @@
 use doctor::{Scope, Severity};
 use types::Term;
 
-use super::{Event, Recovery, advice};
+use super::{Event, Recovery};
 use crate::decision::{Plan, Response, Source};
-use crate::local::Files;
+use crate::local::{Files, Survivor};
 use crate::remains::Remains;
 
 /// What a new cluster will have and lack.
@@ -34,51 +34,25 @@ impl Recovery<'_> {
             Files::Damaged(reason) => format!("is damaged: {reason}"),
             Files::Intact(survivor) if seen.local.cannot_follow => format!(
                 "ends at term {}, entry {}, and the member has stopped because its cluster can't continue from there",
-                survivor.last().1,
-                survivor.last().0
+                survivor.last_term(),
+                survivor.last_index()
             ),
             Files::Intact(survivor) => format!(
                 "is intact, up to term {}, entry {}",
-                survivor.last().1,
-                survivor.last().0
+                survivor.last_term(),
+                survivor.last_index()
             ),
         };
         self.show("Here", format!("{} {files}", self.dirs.data.display()));
         if seen.local.files == Files::Empty {
-            for kept in
-                aside::list(&self.dirs.disk, &self.dirs.data, self.dirs.wal.as_deref()).unwrap_or_default()
-            {
-                let path = installation::quote(&kept.path.to_string_lossy());
-                self.show(
-                    "Here",
-                    format!(
-                        "Earlier data has been set aside. To look at it, run: mainstay utl inspect {path}"
-                    ),
-                );
-            }
+            self.show_data_set_aside();
         }
         if let Some((survivor, _)) = &seen.local.salvage {
             let (index, term) = survivor.last();
             self.show("Here", format!("The data file is intact. With what is left of the WAL, it reaches term {term}, entry {index}."));
         }
         if let Files::Intact(survivor) = &seen.local.files {
-            if let Ok(Some(hidden)) = self.dirs.hidden_entries(survivor.last().0) {
-                self.show(
-                    "Warning",
-                    format!(
-                        "The WAL breaks off before the entries {} to {}, which cannot be used. A power failure can leave it like \
-                         that, and then they were never acknowledged by this member. If there was none, the disk has lost them.",
-                        hidden.start(),
-                        hidden.end()
-                    ),
-                );
-            }
-            for path in self.dirs.damaged_snapshot_files().unwrap_or_default() {
-                self.show(
-                    "Here",
-                    format!("{} is damaged, but it holds no keys.", path.display()),
-                );
-            }
+            self.show_minor_damage(survivor);
         }
         if seen.is_removed() {
             self.show(
@@ -88,38 +62,81 @@ impl Recovery<'_> {
         }
     }
 
-    pub(super) fn show_observations(&self) {
-        let seen = &self.seen;
-        let sources = &self.sources;
-        // Check this machine too: an expired certificate or full disk here often explains why the others stopped.
-        let host = Some(doctor_host::of_settings(self.config()));
-        let members = vec![doctor::Member {
-            name: self.config().name.clone(),
-            host,
-            ..doctor::Member::default()
-        }];
-        let findings = doctor::examine(
-            &doctor::Cluster {
-                members,
-                ..doctor::Cluster::default()
-            },
-            Scope::Preflight,
-        )
-        .findings;
-        for finding in findings
-            .iter()
-            .filter(|finding| finding.severity == Severity::Error)
+    fn show_data_set_aside(&self) {
+        for kept in
+            aside::list(&self.dirs.disk, &self.dirs.data, self.dirs.wal.as_deref()).unwrap_or_default()
         {
-            self.show("Here", &finding.text);
+            let path = installation::quote(&kept.path.to_string_lossy());
+            self.show(
+                "Here",
+                format!("Earlier data has been set aside. To look at it, run: mainstay utl inspect {path}"),
+            );
         }
-        for probe in &seen.probes {
-            if probe.member != self.config().name || !matches!(probe.response, Response::None(_)) {
+    }
+
+    /// Shows the damage that doesn't keep a member's data from being used.
+    fn show_minor_damage(&self, survivor: &Survivor) {
+        if let Ok(Some(hidden)) = self.dirs.hidden_entries(survivor.last_index()) {
+            self.show(
+                "Warning",
+                format!(
+                    "The WAL breaks off before the entries {} to {}, which cannot be used. A power failure can leave it like \
+                     that, and then they were never acknowledged by this member. If there was none, the disk has lost them.",
+                    hidden.start(),
+                    hidden.end()
+                ),
+            );
+        }
+        for path in self.dirs.damaged_snapshot_files().unwrap_or_default() {
+            self.show(
+                "Here",
+                format!("{} is damaged, but it holds no keys.", path.display()),
+            );
+        }
+    }
+
+    pub(super) fn show_observations(&self) {
+        self.show_host_errors();
+        self.show_probes();
+        self.show_better_survivor();
+        self.show_target();
+        (self.observer)(Event::Text(""));
+    }
+
+    /// An expired certificate or a full disk on this machine often explains why the others have stopped.
+    fn show_host_errors(&self) {
+        let member = doctor::Member {
+            name: self.config().name.clone(),
+            host: Some(doctor_host::of_settings(self.config())),
+            ..doctor::Member::default()
+        };
+        let cluster = doctor::Cluster {
+            members: vec![member],
+            ..doctor::Cluster::default()
+        };
+        for finding in doctor::examine(&cluster, Scope::Preflight).findings {
+            if finding.severity == Severity::Error {
+                self.show("Here", &finding.text);
+            }
+        }
+    }
+
+    fn show_probes(&self) {
+        for probe in &self.seen.probes {
+            let is_own_silence =
+                probe.member == self.config().name && matches!(probe.response, Response::None(_));
+            if !is_own_silence {
                 self.show(
                     &probe.member,
                     format!("{} {}", probe.url, probe.response.describe()),
                 );
             }
         }
+    }
+
+    /// Warns if another member without a leader has more data than this one.
+    fn show_better_survivor(&self) {
+        let seen = &self.seen;
         let survivors = seen
             .probes
             .iter()
@@ -135,18 +152,20 @@ impl Recovery<'_> {
                 format!("{name} is at revision {revision}, and this member only at {own}. Recover there to keep those writes."),
             );
         }
+    }
+
+    fn show_target(&self) {
+        let sources = &self.sources;
         if let Some(archive) = &sources.archive {
-            let end = sources.newest.as_ref().map_or(
-                "has no backup of this cluster, or is not mounted".to_owned(),
-                |newest| {
-                    format!(
-                        "ends at {}, entry {}, revision {}",
-                        backup::format_time(newest.time),
-                        newest.index,
-                        newest.revision
-                    )
-                },
-            );
+            let end = match sources.newest {
+                Some(newest) => format!(
+                    "ends at {}, entry {}, revision {}",
+                    backup::format_time(newest.time),
+                    newest.index,
+                    newest.revision
+                ),
+                None => "has no backup of this cluster, or is not mounted".to_owned(),
+            };
             self.show("Backup", format!("{} {end}", archive.location.url));
         } else if self.options.backup_target.is_none() {
             let text = "No backup target was examined. If the cluster has one, it may have newer data: give --backup-target.";
@@ -156,7 +175,6 @@ impl Recovery<'_> {
                         'mainstay backup list' would show.";
             self.show("Backup", text);
         }
-        (self.observer)(Event::Text(""));
     }
 
     /// Describes the data of the cluster that `plan` would create.
@@ -165,7 +183,28 @@ impl Recovery<'_> {
             Source::Survivor => self.seen.local.salvage.as_ref().map(|(_, remains)| remains),
             Source::Backup => self.sources.remains.as_ref(),
         };
-        let data = match (plan.source, remains) {
+        let local = &self.seen.local;
+        let is_from_backup = plan.source == Source::Backup;
+        let is_unused = is_from_backup && remains.is_none() && local.files != Files::InUse;
+        let given_up = match local.cluster_id {
+            Some(id) if is_unused => Some(format!(
+                "{}, from the cluster {id:x}, which this member has now",
+                self.describe_data()
+            )),
+            _ => None,
+        };
+        let loses_authentication = is_from_backup && self.sources.loses_authentication;
+        Summary {
+            data: self.describe_source(plan.source, remains),
+            lost: self.describe_lost_writes(plan, remains),
+            given_up,
+            enable_authentication: loses_authentication
+                .then(|| self.client_command(self.own_client_urls(), "auth enable")),
+        }
+    }
+
+    fn describe_source(&self, source: Source, remains: Option<&Remains>) -> String {
+        match (source, remains) {
             (Source::Survivor, None) => "all entries of this member".to_owned(),
             (Source::Survivor, Some(remains)) => {
                 format!(
@@ -180,9 +219,12 @@ impl Recovery<'_> {
                     self.sources.description, remains.reached
                 )
             }
-        };
+        }
+    }
+
+    fn describe_lost_writes(&self, plan: &Plan, remains: Option<&Remains>) -> String {
         let mut lost = match (plan.source, remains) {
-            (Source::Survivor, None) if self.has_lost_history() => {
+            (Source::Survivor, None) if self.holds_lost_data() => {
                 "writes that this member has not received, including all that were made after the cluster lost its data".to_owned()
             }
             (Source::Survivor, None) => "writes that this member has not received".to_owned(),
@@ -193,38 +235,16 @@ impl Recovery<'_> {
                 self.loss(remains)
             ),
         };
-        let heirs = self
-            .sources
-            .replacement_ends
-            .iter()
-            .filter(|(id, _)| Some(*id) != self.seen.local.cluster_id);
-        for (id, end) in heirs.filter(|_| !plan.is_copy) {
+        for (id, end) in &self.sources.replacement_ends {
+            if plan.is_copy || Some(*id) == self.seen.local.cluster_id {
+                continue;
+            }
             lost += &format!(
                 ". ALSO LOST: all writes to the cluster {id:x} from an earlier recovery. Its backups end at {end}, and \
                  --cluster-id={id:x} --at=latest restores those instead"
             );
         }
-        let own = self
-            .config()
-            .advertise_client_urls
-            .iter()
-            .map(ToString::to_string);
-        let loses_authentication = plan.source == Source::Backup && self.sources.loses_authentication;
-        let is_unused =
-            plan.source == Source::Backup && remains.is_none() && self.seen.local.files != Files::InUse;
-        let unused = self.seen.local.cluster_id.filter(|_| is_unused);
-        Summary {
-            data,
-            lost,
-            given_up: unused.map(|id| {
-                format!(
-                    "{}, from the cluster {id:x}, which this member has now",
-                    self.describe_data()
-                )
-            }),
-            enable_authentication: loses_authentication
-                .then(|| self.client_command(own.collect(), "auth enable")),
-        }
+        lost
     }
 
     /// Describes which writes are lost because of the damaged WAL.
@@ -253,17 +273,16 @@ impl Recovery<'_> {
     /// that is still in raft term 1.
     pub(super) fn show_finished_recovery(&self) {
         let local = &self.seen.local;
-        let is_new = matches!(&local.files, Files::Intact(survivor) if survivor.last().1 == Term(1));
-        if let (true, 1, Some(id), Some(db)) = (
-            is_new,
-            self.seen.members.iter().count(),
-            local.cluster_id,
-            &local.db,
-        ) {
+        let is_new = matches!(&local.files, Files::Intact(survivor) if survivor.last_term() == Term(1));
+        if is_new
+            && self.seen.members.iter().count() == 1
+            && let Some(id) = local.cluster_id
+            && let Some(db) = &local.db
+        {
             let finished =
                 "An earlier recovery or restore has finished here, and its cluster has not been started yet.";
             (self.observer)(Event::Text(finished));
-            let advice = advice::for_clients(db).unwrap_or_default();
+            let advice = self.advice_for_clients(db).unwrap_or_default();
             for step in self.steps_for_new_cluster(id, self.has_made_copy(), &advice) {
                 (self.observer)(Event::Text(&step));
             }

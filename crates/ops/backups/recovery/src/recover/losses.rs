@@ -9,7 +9,10 @@ use crate::decision::{Plan, Source};
 use crate::new_cluster;
 use crate::refusal::Refusal;
 
-/// A history that only the backup target may still have.
+/// The revision of a store to which nothing has been written.
+const EMPTY_REVISION: Revision = Revision(1);
+
+/// Data that only the backup target may still have.
 pub(super) struct Lost {
     loss: Loss,
     /// The flags that select its end.
@@ -20,24 +23,13 @@ impl Recovery<'_> {
     /// Shows and remembers the losses that nobody has accepted. `inventory` is that of the cluster with this ID.
     pub(super) fn note_losses(&mut self, cluster_id: ClusterId, inventory: &Inventory) {
         let mut losses = inventory.open_losses();
-        // The member may have stopped again before it could record the loss.
-        let unrecorded = inventory.newest().filter(|end| {
-            self.seen.local.cluster_id == Some(cluster_id)
-                && self.seen.local.applied() >= end.index
-                && self
-                    .local_revision()
-                    .is_some_and(|own| own.max(Revision(1)) < end.revision)
-                && !inventory.is_given_up(*end)
-        });
         if losses.is_empty() {
-            losses.extend(unrecorded.map(|end| Loss {
-                end,
-                cluster_id: cluster_id.0,
-                was_emptied: false,
-                is_accepted: false,
-            }));
+            losses.extend(self.unrecorded_loss(cluster_id, inventory));
         }
-        for loss in losses.into_iter().filter(|loss| loss.end.revision > Revision(1)) {
+        for loss in losses
+            .into_iter()
+            .filter(|loss| loss.end.revision > EMPTY_REVISION)
+        {
             let flags = match ClusterId(loss.cluster_id) == cluster_id {
                 true => inventory.flag_for(loss.end),
                 false => format!("--cluster-id={:x} --at=latest", loss.cluster_id),
@@ -52,6 +44,25 @@ impl Recovery<'_> {
             );
             self.sources.lost.push(Lost { loss, flags });
         }
+    }
+
+    /// Finds the loss of a member that stopped again before it could record it. Such a member has reached the last entry
+    /// of the backups, but not their revision.
+    fn unrecorded_loss(&self, cluster_id: ClusterId, inventory: &Inventory) -> Option<Loss> {
+        let local = &self.seen.local;
+        let end = inventory.newest()?;
+        if local.cluster_id != Some(cluster_id) || local.applied() < end.index {
+            return None;
+        }
+        if self.local_revision()?.max(EMPTY_REVISION) >= end.revision || inventory.is_given_up(end) {
+            return None;
+        }
+        Some(Loss {
+            end,
+            cluster_id: cluster_id.0,
+            was_emptied: false,
+            is_accepted: false,
+        })
     }
 
     /// Shows the losses of a cluster that is still running. The target only adds a warning here, so we don't wait for it
@@ -97,17 +108,24 @@ impl Recovery<'_> {
         let Some(survivor) = local.survivor() else {
             return false;
         };
+        if local.cluster_id != Some(ClusterId(loss.cluster_id)) {
+            return true;
+        }
+        if survivor.met_other_history {
+            return false;
+        }
         let is_behind =
             !self.has_entry(&end) && !local.has_writes_after(end.index, end.revision.saturating_sub(1));
-        local.cluster_id != Some(ClusterId(loss.cluster_id))
-            || !survivor.met_other_history && (is_behind || self.has_other_entry(end) == Some(true))
+        is_behind || self.has_other_entry(end) == Some(true)
     }
 
-    /// Whether this member is the rest of a lost history. The newer backups then come from the members that lost it.
-    pub(super) fn has_lost_history(&self) -> bool {
+    /// Whether this member still has data that its cluster has lost. The newer backups then come from the members
+    /// that lost it.
+    pub(super) fn holds_lost_data(&self) -> bool {
         self.sources.lost.iter().any(|lost| self.continues(&lost.loss))
     }
 
+    /// Whether this member certainly has the last entry of the lost data.
     fn continues(&self, loss: &Loss) -> bool {
         let has_end = self.has_entry(&loss.end) || self.has_other_entry(loss.end) == Some(false);
         self.seen.local.cluster_id == Some(ClusterId(loss.cluster_id)) && has_end

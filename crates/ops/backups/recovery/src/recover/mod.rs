@@ -36,7 +36,7 @@ use types::{ClusterId, Lookup};
 pub use self::findings::Summary;
 pub use self::rejoin::Rejoin;
 use self::sources::Sources;
-use crate::decision::{Answers, Plan, Situation};
+use crate::decision::{Answers, Plan, Purpose, Situation};
 use crate::error::Error;
 use crate::exchange::Directories;
 use crate::local::{Files, Local};
@@ -48,6 +48,9 @@ use crate::state_file;
 /// How long a server that is waiting without data may take to make way for us, and how often we look.
 const MAKE_WAY_MAX: Duration = Duration::from_secs(10);
 const LOCK_PAUSE: Duration = Duration::from_millis(100);
+
+/// The peer URL of a member that has been given none.
+const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// One run of the command. Call [`Recovery::plan`], show the result to the operator, and pass it to
 /// [`Recovery::carry_out`]. If either fails, [`Recovery::advice`] says what to do.
@@ -75,7 +78,7 @@ pub struct Options {
     /// Whether this member may rejoin a cluster that lacks some of its writes, or be repaired although that may lose some.
     pub accepts_loss: bool,
     /// Whether the new cluster is a copy or a replacement, if the operator has said so.
-    pub is_copy: Option<bool>,
+    pub purpose: Option<Purpose>,
     /// URLs of old members where another program answers now.
     pub unrelated_urls: Vec<String>,
     /// The URL of the backup target, unless there is none or it should be ignored.
@@ -183,7 +186,7 @@ impl<'a> Recovery<'a> {
                     .collect(),
                 unrelated_urls: options.unrelated_urls.clone(),
                 backup_is_selected: options.goal != Goal::Newest,
-                is_copy: options.is_copy,
+                purpose: options.purpose,
                 has_target: options.backup_target.is_some() || config.backup.is_some(),
                 is_preview: options.is_dry_run,
                 ..Situation::default()
@@ -236,18 +239,18 @@ impl<'a> Recovery<'a> {
         self.show("Settings", format!("from {}", self.installation.origin));
         self.lock()?;
         if !Unfinished::is_in(&self.dirs.data) && self.dirs.is_committed()? {
-            match self.options.goal {
-                _ if self.options.is_dry_run => return Err(Refusal::Interrupted.into()),
-                // If that run has made a new cluster, it must now be set aside like any other, instead of being started.
-                Goal::Rejoin(_) => {
-                    for old in self.finish()? {
-                        self.show(
-                            "Here",
-                            format!("An interrupted run has set files aside in {}.", old.display()),
-                        );
-                    }
-                }
-                _ => return Ok(Some(Action::Resume)),
+            if self.options.is_dry_run {
+                return Err(Refusal::Interrupted.into());
+            }
+            if !matches!(self.options.goal, Goal::Rejoin(_)) {
+                return Ok(Some(Action::Resume));
+            }
+            // If that run has made a new cluster, it must now be set aside like any other, instead of being started.
+            for old in self.finish()? {
+                self.show(
+                    "Here",
+                    format!("An interrupted run has set files aside in {}.", old.display()),
+                );
             }
         }
         self.read_local()?;
@@ -259,8 +262,8 @@ impl<'a> Recovery<'a> {
     }
 
     /// Takes the operator's answer if the situation [lacks a purpose](Situation::lacks_purpose), and returns the new plan.
-    pub fn set_purpose(&mut self, is_copy: bool) -> Result<Action, Error> {
-        self.seen.is_copy = Some(is_copy);
+    pub fn set_purpose(&mut self, purpose: Purpose) -> Result<Action, Error> {
+        self.seen.purpose = Some(purpose);
         Ok(Action::Replace(self.seen.plan()?))
     }
 
@@ -270,40 +273,59 @@ impl<'a> Recovery<'a> {
     /// In a dry run.
     pub fn carry_out(&mut self, action: &Action, answers: &Answers) -> Result<Outcome, Error> {
         assert!(!self.options.is_dry_run, "a dry run tolerates running members");
-        let mut outcome = Outcome::default();
-        outcome.next_steps = match action {
-            Action::Replace(plan) => {
-                if self.seen.lacks_purpose() {
-                    return Err(Refusal::NoPurpose.into());
-                }
-                plan.accept(answers)?;
-                let (cluster, advice) = self.with_staging(|this| {
-                    let staged = this.stage(plan, &this.dirs.clone())?;
-                    this.check_again(plan)?;
-                    this.commit().map(|()| staged)
-                })?;
-                outcome.old_directories = self.finish()?;
-                self.fence_old_clusters(cluster.id, plan);
-                outcome.new_cluster = Some(cluster);
-                self.steps_for_new_cluster(cluster.id, plan.is_copy, &advice)
-            }
-            Action::Rejoin(plan) => {
-                plan.accept(answers)?;
-                let login = self.login_step();
-                self.with_staging(|this| {
-                    this.dirs.stage_join()?;
-                    this.commit()
-                })?;
-                outcome.old_directories = self.finish()?;
-                Vec::from_iter(login.into_iter().chain(self.steps_to_join(&plan.urls)))
-            }
-            Action::Resume => {
-                outcome.old_directories = self.finish()?;
-                self.read_local()?;
-                self.steps_after_resuming()?
-            }
-        };
-        Ok(outcome)
+        match action {
+            Action::Replace(plan) => self.make_new_cluster(plan, answers),
+            Action::Rejoin(plan) => self.rejoin(plan, answers),
+            Action::Resume => self.resume(),
+        }
+    }
+
+    fn make_new_cluster(&mut self, plan: &Plan, answers: &Answers) -> Result<Outcome, Error> {
+        if self.seen.lacks_purpose() {
+            return Err(Refusal::NoPurpose.into());
+        }
+        plan.accept(answers)?;
+        let (cluster, advice) = self.with_staging(|this| {
+            let staged = this.stage(plan, &this.dirs.clone())?;
+            this.check_again(plan)?;
+            this.commit()?;
+            Ok(staged)
+        })?;
+        let old_directories = self.finish()?;
+        self.fence_old_clusters(cluster.id, plan);
+        Ok(Outcome {
+            old_directories,
+            new_cluster: Some(cluster),
+            next_steps: self.steps_for_new_cluster(cluster.id, plan.is_copy, &advice),
+            ..Outcome::default()
+        })
+    }
+
+    fn rejoin(&mut self, plan: &Rejoin, answers: &Answers) -> Result<Outcome, Error> {
+        plan.accept(answers)?;
+        // This reads the old data file, which the commit closes.
+        let mut next_steps = Vec::from_iter(self.login_step());
+        self.with_staging(|this| {
+            this.dirs.stage_join()?;
+            this.commit()
+        })?;
+        let old_directories = self.finish()?;
+        next_steps.extend(self.steps_to_join(&plan.urls));
+        Ok(Outcome {
+            old_directories,
+            next_steps,
+            ..Outcome::default()
+        })
+    }
+
+    fn resume(&mut self) -> Result<Outcome, Error> {
+        let old_directories = self.finish()?;
+        self.read_local()?;
+        Ok(Outcome {
+            old_directories,
+            next_steps: self.steps_after_resuming()?,
+            ..Outcome::default()
+        })
     }
 
     fn plan_new_cluster(&mut self) -> Result<Plan, Error> {
@@ -351,7 +373,7 @@ impl<'a> Recovery<'a> {
 
     /// Whether an earlier run has made a copy here. We go by the stored standing, because this run may have other flags.
     fn has_made_copy(&self) -> bool {
-        (self.stored_fence()).is_some_and(|fence| fence.standing.is_copy)
+        self.stored_fence().is_some_and(|fence| fence.standing.is_copy)
     }
 
     /// The old member's fence. If it can't be read, we only lose its permission to skip checks.
@@ -372,11 +394,11 @@ impl<'a> Recovery<'a> {
         if was_empty {
             self.read_local()?;
         }
-        let now = self.seen.plan()?;
-        match now == *plan && was_empty == (self.seen.local.files == Files::Empty) {
-            true => Ok(()),
-            false => Err(Refusal::Changed.into()),
+        let is_empty = self.seen.local.files == Files::Empty;
+        if self.seen.plan()? != *plan || is_empty != was_empty {
+            return Err(Refusal::Changed.into());
         }
+        Ok(())
     }
 
     fn finish(&self) -> Result<Vec<PathBuf>, Error> {
@@ -391,9 +413,11 @@ impl<'a> Recovery<'a> {
     }
 
     fn lock(&mut self) -> Result<(), Error> {
+        if self.lock.is_some() {
+            return Ok(());
+        }
         let path = &self.dirs.data;
         let dir = match File::open(path) {
-            _ if self.lock.is_some() => return Ok(()),
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             opened => opened.map_err(|error| Error::Lock(path.clone(), error))?,
         };
@@ -447,12 +471,11 @@ impl<'a> Recovery<'a> {
     fn check_wal_dir(&self) -> Result<(), Refusal> {
         let wal_dir = self.dirs.wal_dir();
         let local = &self.seen.local;
+        let joins = self.config().auto_cluster.is_some()
+            || !self.config().join.endpoints.is_empty()
+            || matches!(self.options.goal, Goal::Rejoin(_));
         // A server that was waiting to join its cluster leaves a data file without any data.
-        let is_blank = local.db.is_some()
-            && local.applied() == types::LogIndex::ZERO
-            && (self.config().auto_cluster.is_some()
-                || !self.config().join.endpoints.is_empty()
-                || matches!(self.options.goal, Goal::Rejoin(_)));
+        let is_blank = local.db.is_some() && local.applied() == types::LogIndex::ZERO && joins;
         if local.files != Files::InUse && self.dirs.data_file().exists() && !is_blank && !wal_dir.exists() {
             return Err(Refusal::NoWalDir(wal_dir));
         }
@@ -483,9 +506,7 @@ impl<'a> Recovery<'a> {
         if let Some(dir) = self.dirs.immovable() {
             return Err(Refusal::MountPoint(dir));
         }
-        if urls == &["http://localhost:2380"]
-            && !self.seen.members.iter().any(|member| member.peer_urls == *urls)
-        {
+        if urls == &[DEFAULT_PEER_URL] && !self.seen.members.iter().any(|member| member.peer_urls == *urls) {
             return Err(Refusal::NoPeerUrl);
         }
         Ok(())
@@ -493,6 +514,11 @@ impl<'a> Recovery<'a> {
 
     fn config(&self) -> &'a Config {
         &self.installation.config
+    }
+
+    fn own_client_urls(&self) -> Vec<String> {
+        let urls = &self.config().advertise_client_urls;
+        urls.iter().map(ToString::to_string).collect()
     }
 
     fn show(&self, subject: &str, text: impl Display) {

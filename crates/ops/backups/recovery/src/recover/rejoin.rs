@@ -40,56 +40,67 @@ impl Recovery<'_> {
             self.show("Warning", "If this machine still has the data of an old member, --data-dir is wrong. Do not start that member: it would return to the old cluster.");
         }
         self.check_settings()?;
-        let url = &self.urls_to_join()?;
-        let asked = join_all(url.split(',').map(|url| self.ask_client(url)));
-        let responses = self.runtime.block_on(asked);
-        let response = responses
-            .iter()
-            .find(|found| found.has_leader())
-            .unwrap_or(&responses[0]);
-        if !response.has_leader() {
-            return Err(Refusal::NoLeaderToJoin {
-                urls: url.clone(),
-                response: response.describe(),
-            });
-        }
+        let urls = self.urls_to_join()?;
+        let responses = self.ask_for_leader(&urls)?;
         self.probe();
-        self.check_one_cluster(url)?;
-        let joins_another = (url.split(',').zip(&responses))
-            .any(|(url, found)| found.has_leader() && !self.is_in_old_cluster(url, found));
-        let refusal = match self.seen.check_leader() {
-            Err(refusal) if !self.options.accepts_loss => Some(refusal),
-            // The old cluster would lose a vote, unless it has been replaced and serves nobody anyway.
-            _ if joins_another && self.seen.old_cluster_has_leader() && !self.is_replaced() => {
-                Some(Refusal::HasLeader)
-            }
-            _ => None,
-        };
-        if let Some(refusal) = refusal {
-            self.show_observations();
-            return Err(refusal);
-        }
-        if !url
+        self.check_one_cluster(&urls)?;
+        self.check_may_leave(&urls, &responses)
+            .inspect_err(|_| self.show_observations())?;
+        let has_quorum = urls
             .split(',')
-            .any(|url| self.runtime.block_on(self.has_quorum(url)))
-        {
-            return Err(Refusal::NoQuorumToJoin(url.clone()));
+            .any(|url| self.runtime.block_on(self.has_quorum(url)));
+        if !has_quorum {
+            return Err(Refusal::NoQuorumToJoin(urls));
         }
         Ok(Rejoin {
-            urls: url.clone(),
+            urls,
             given_up: (self.seen.local.files != Files::Empty).then(|| self.describe_data()),
             cluster_id: self.seen.local.cluster_id.unwrap_or_default(),
         })
     }
 
+    /// Returns the response at each of `urls`, or refuses if none of those members has a leader.
+    fn ask_for_leader(&self, urls: &str) -> Result<Vec<Response>, Refusal> {
+        let asked = join_all(urls.split(',').map(|url| self.ask_client(url)));
+        let responses = self.runtime.block_on(asked);
+        if !responses.iter().any(Response::has_leader) {
+            let first = responses.first().expect("a split yields at least one part");
+            return Err(Refusal::NoLeaderToJoin {
+                urls: urls.to_owned(),
+                response: first.describe(),
+            });
+        }
+        Ok(responses)
+    }
+
+    /// Refuses if the old cluster still needs this member's data or its vote.
+    fn check_may_leave(&self, urls: &str, responses: &[Response]) -> Result<(), Refusal> {
+        if !self.options.accepts_loss {
+            self.seen.check_leader()?;
+        }
+        let joins_another = urls
+            .split(',')
+            .zip(responses)
+            .any(|(url, response)| response.has_leader() && !self.is_in_old_cluster(url, response));
+        // The old cluster would lose a vote, unless it has been replaced and serves nobody anyway.
+        if joins_another && self.seen.old_cluster_has_leader() && !self.is_replaced() {
+            return Err(Refusal::HasLeader);
+        }
+        Ok(())
+    }
+
     /// Says what is in the member's files, as a noun phrase.
     pub(super) fn describe_data(&self) -> String {
         let local = &self.seen.local;
-        let store = (local.db.clone().filter(|_| !local.has_damaged_data_file))
-            .and_then(|db| Store::open(db, StoreOptions::default()).ok());
+        let store = match &local.db {
+            Some(db) if !local.has_damaged_data_file => Store::open(db.clone(), StoreOptions::default()).ok(),
+            _ => None,
+        };
         let Some((store, _)) = store else {
-            let wal =
-                (local.wal_commit).map_or(String::new(), |index| format!(", with a WAL up to entry {index}"));
+            let wal = match local.wal_commit {
+                Some(index) => format!(", with a WAL up to entry {index}"),
+                None => String::new(),
+            };
             return format!("damaged files, whose keys can't be counted{wal}");
         };
         let keys = store.reader().count(b"\0", b"\0", store.revision());
@@ -107,19 +118,18 @@ impl Recovery<'_> {
 
     /// Refuses if two of `urls` are listed by clusters that have no member in common. Both could add this member.
     fn check_one_cluster(&self, urls: &str) -> Result<(), Refusal> {
-        let lists = self.listed_urls.values();
-        let named = lists.filter_map(|list| {
-            Some((
-                list,
-                list.iter().find(|url| urls.split(',').any(|it| it == *url))?,
-            ))
-        });
-        for (list, one) in named.clone() {
-            if let Some((_, other)) = named
-                .clone()
-                .find(|(others, _)| others.iter().all(|url| !list.contains(url)))
-            {
-                return Err(Refusal::SeveralToJoin(one.clone(), other.clone()));
+        let wanted = Vec::from_iter(urls.split(','));
+        let mut clusters = Vec::new();
+        for list in self.listed_urls.values() {
+            if let Some(url) = list.iter().find(|url| wanted.contains(&url.as_str())) {
+                clusters.push((url, list));
+            }
+        }
+        for &(one, list) in &clusters {
+            for &(other, other_list) in &clusters {
+                if !other_list.iter().any(|url| list.contains(url)) {
+                    return Err(Refusal::SeveralToJoin(one.clone(), other.clone()));
+                }
             }
         }
         Ok(())
@@ -144,25 +154,17 @@ impl Recovery<'_> {
             return Ok(urls);
         }
         self.probe();
-        let own = Vec::from_iter(
-            self.config()
-                .advertise_client_urls
-                .iter()
-                .map(ToString::to_string),
-        );
-        let is_other = |member: &&state_machine::Member| Some(member.id) != self.seen.local.member_id;
-        let known = self
-            .seen
-            .members
-            .iter()
-            .filter(is_other)
-            .flat_map(|member| &member.client_urls);
         // Prefer the URLs that running members have listed. The member list in our own files may date from before a
         // recovery.
         let mut urls = Vec::from_iter(self.listed_urls.values().flatten().cloned());
         if urls.is_empty() {
-            urls.extend(known.cloned());
+            for member in self.seen.members.iter() {
+                if Some(member.id) != self.seen.local.member_id {
+                    urls.extend_from_slice(&member.client_urls);
+                }
+            }
         }
+        let own = self.own_client_urls();
         let has_tls = urls.iter().any(|url| url.starts_with("https://"));
         urls.retain(|url| !own.contains(url) && url.starts_with("https://") == has_tls);
         urls.sort_unstable();
@@ -174,12 +176,16 @@ impl Recovery<'_> {
     }
 
     pub(super) fn configured_urls_to_join(&self) -> Option<String> {
-        let given = match &self.options.goal {
-            Goal::Rejoin(urls) => urls.join(","),
-            _ => String::new(),
-        };
-        [given, self.config().join.endpoints.join(",")]
+        [self.given_urls_to_join(), self.config().join.endpoints.join(",")]
             .into_iter()
             .find(|urls| !urls.is_empty())
+    }
+
+    /// The argument of `rejoin`, or an empty string.
+    pub(super) fn given_urls_to_join(&self) -> String {
+        match &self.options.goal {
+            Goal::Rejoin(urls) => urls.join(","),
+            _ => String::new(),
+        }
     }
 }

@@ -2,7 +2,7 @@
 //! into an unnamed temporary file, so a run that ends before the confirmation leaves nothing behind.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use backup::age::Identity;
 use backup::{Archive, Inventory, Location, Moment, Point, Restored, Restorer, Snapshot, format_time};
@@ -33,7 +33,7 @@ pub(super) struct Sources {
     pub earlier_records: BTreeSet<fence::Record>,
     /// The old cluster's last heartbeat, which stays the same for as long as that cluster doesn't run.
     heartbeat: Option<backup::Heartbeat>,
-    /// The histories that the target has, but that the cluster went on without.
+    /// The data that the target has, but that the cluster went on without.
     pub lost: Vec<super::losses::Lost>,
     /// The restored backup. `None` with `--snapshot`.
     pub snapshot: Option<Snapshot>,
@@ -41,8 +41,6 @@ pub(super) struct Sources {
     pub file: Option<SnapshotFile>,
     /// The entries in a damaged member's WAL that come after the end of the restored backup.
     pub remains: Option<Remains>,
-    /// Whether that WAL has another history than the restored backup.
-    pub has_other_history: bool,
     /// A description of the backup or snapshot file, shown in the plan.
     pub description: String,
     /// Whether restoring this data would turn off authentication, which is on in the local data file.
@@ -63,38 +61,46 @@ impl Recovery<'_> {
             false => error,
         })?;
         if let Goal::Snapshot(path) = &self.options.goal {
-            let options = bbolt::Options {
-                read_only: true,
-                ..bbolt::Options::default()
-            };
-            let file = SnapshotFile::open(path, &std::env::temp_dir())?;
-            let db = Db::open(&self.dirs.disk, &file.path, options)?;
-            let known = &self.seen.members;
-            let is_known = |id| known.is_removed(id) || known.iter().any(|member| member.id == id);
-            self.seen.is_file_foreign = !schema::members(&db.snapshot())?
-                .iter()
-                .any(|member| is_known(member.id));
-            self.note_backup(&db.snapshot(), &path.to_string_lossy())?;
-            let revision = new_cluster::revision_of(&db.snapshot())?;
-            if let Some(end) = self.sources.newest.filter(|end| end.revision > revision) {
-                self.warn(format!(
-                    "The backup target has newer data than this file, up to {end}. To use it, leave out --snapshot."
-                ));
-            }
-            self.sources.file = Some(file);
-            if let Some(text) = &self.options.backup_cluster {
-                let id = u64::from_str_radix(text, 16)
-                    .map(ClusterId)
-                    .map_err(|_| Refusal::UnknownCluster)?;
-                (self.seen.restored_id, self.seen.is_file_foreign) = (Some(id), false);
-                self.seen.cluster_id.get_or_insert(id);
-            }
+            self.read_snapshot_file(path)?;
         }
-        if let Some(fence) = self.stored_fence().filter(|_| self.restores_own_cluster()) {
+        if let Some(fence) = self.stored_fence()
+            && self.restores_own_cluster()
+        {
             self.seen.replacements.extend(fence.standing.replacements());
         }
         if self.seen.backup_is_selected && self.seen.backup.is_none() {
             return Err(Refusal::NoTarget.into());
+        }
+        Ok(())
+    }
+
+    fn read_snapshot_file(&mut self, path: &Path) -> Result<(), Error> {
+        let options = bbolt::Options {
+            read_only: true,
+            ..bbolt::Options::default()
+        };
+        let file = SnapshotFile::open(path, &std::env::temp_dir())?;
+        let db = Db::open(&self.dirs.disk, &file.path, options)?;
+        let known = &self.seen.members;
+        let is_known = |id| known.is_removed(id) || known.iter().any(|member| member.id == id);
+        self.seen.is_file_foreign = !schema::members(&db.snapshot())?
+            .iter()
+            .any(|member| is_known(member.id));
+        self.note_backup(&db.snapshot(), &path.to_string_lossy())?;
+        let revision = new_cluster::revision_of(&db.snapshot())?;
+        if let Some(end) = self.sources.newest.filter(|end| end.revision > revision) {
+            self.warn(format!(
+                "The backup target has newer data than this file, up to {end}. To use it, leave out --snapshot."
+            ));
+        }
+        self.sources.file = Some(file);
+        if let Some(text) = &self.options.backup_cluster {
+            let id = u64::from_str_radix(text, 16)
+                .map(ClusterId)
+                .map_err(|_| Refusal::UnknownCluster)?;
+            self.seen.restored_id = Some(id);
+            self.seen.is_file_foreign = false;
+            self.seen.cluster_id.get_or_insert(id);
         }
         Ok(())
     }
@@ -136,14 +142,16 @@ impl Recovery<'_> {
         // If the backup is from a different cluster than the local files, treat it as if the operator had selected it
         // explicitly. We couldn't tell which of the two is newer, because log indexes of different clusters can't be
         // compared.
-        self.seen.backup_is_selected |= *self.seen.cluster_id.get_or_insert(cluster_id) != cluster_id;
+        let own_id = *self.seen.cluster_id.get_or_insert(cluster_id);
+        if own_id != cluster_id {
+            self.seen.backup_is_selected = true;
+        }
         let inventory = archive.inventory()?;
         self.sources.newest = inventory.newest();
         self.sources.is_newest_given_up = inventory.newest().is_some_and(|end| inventory.is_given_up(end));
         self.seen.backup_time = self.sources.newest.map_or(0, |newest| newest.time);
-        if let Some(end) = inventory
-            .stranded()
-            .filter(|end| self.seen.needs_backup(end.index))
+        if let Some(end) = inventory.stranded()
+            && self.seen.needs_backup(end.index)
         {
             self.warn(format!(
                 "The old cluster has reached {end}, but the target lacks files to restore that. 'mainstay backup list' shows the gap."
@@ -152,6 +160,20 @@ impl Recovery<'_> {
         self.note_losses(cluster_id, &inventory);
         self.sources.heartbeat.clone_from(&inventory.heartbeat);
         self.seen.restored_id = Some(cluster_id);
+        self.read_replacements(&archive)?;
+        let may_be_ahead = self.may_target_be_ahead();
+        let mut restored = Ok(());
+        if (may_be_ahead || self.seen.backup_is_selected) && !self.has_snapshot_file() {
+            restored = self
+                .check_archived(cluster_id)
+                .and_then(|()| self.restore(&archive, &inventory, may_be_ahead));
+        }
+        self.sources.archive = Some(archive);
+        restored
+    }
+
+    /// Reads the records of earlier recoveries, and finds out how far the backups of each replacement go.
+    fn read_replacements(&mut self, archive: &Archive) -> Result<(), Error> {
         let records = archive.location.replacements()?;
         self.seen.replacements = records
             .after(archive.cluster_id)
@@ -163,31 +185,25 @@ impl Recovery<'_> {
             let end = archive.location.archive(id.0).inventory()?.newest();
             self.sources.replacement_ends.extend(end.map(|end| (*id, end)));
         }
-        let may_be_ahead = self
-            .sources
-            .newest
-            .as_ref()
-            .is_some_and(|newest| self.seen.needs_backup(newest.index) && !self.has_entry(newest))
-            && !self.has_lost_history();
-        let mut restored = Ok(());
-        if (may_be_ahead || self.seen.backup_is_selected) && !self.has_snapshot_file() {
-            restored = self
-                .check_archived(cluster_id)
-                .and_then(|()| self.restore(&archive, &inventory, may_be_ahead));
-        }
-        self.sources.archive = Some(archive);
-        restored
+        Ok(())
+    }
+
+    /// Whether the backups may continue this member's data.
+    fn may_target_be_ahead(&self) -> bool {
+        let Some(newest) = &self.sources.newest else {
+            return false;
+        };
+        self.seen.needs_backup(newest.index) && !self.has_entry(newest) && !self.holds_lost_data()
     }
 
     /// Fails if the requested point in time may be later than the end of the log archive, and the local member has
     /// writes that were never archived. The restore would then miss those writes.
     pub(super) fn check_archived(&self, cluster_id: ClusterId) -> Result<(), Error> {
         let local = &self.seen.local;
-        let Some(end) = self
-            .sources
-            .newest
-            .filter(|_| local.cluster_id == Some(cluster_id))
-        else {
+        if local.cluster_id != Some(cluster_id) {
+            return Ok(());
+        }
+        let Some(end) = self.sources.newest else {
             return Ok(());
         };
         let may_be_later = match self.options.goal {
@@ -233,23 +249,13 @@ impl Recovery<'_> {
             let entry = inventory
                 .select(name)
                 .map_err(|error| Refusal::NoSuchBackup(error.to_string()))?;
-            entry.warning().inspect(|warning| self.warn(warning));
-            (
-                archive.fetch(entry, &identities, &work_dir, &progress)?,
-                entry.id.time,
-            )
-        } else {
-            let restored = restorer.restore(match &self.options.goal {
-                Goal::Moment(moment) => moment,
-                _ => &Moment::Latest,
-            })?;
-            restored.notes.iter().for_each(|note| self.warn(note));
-            if !self.seen.backup_is_selected {
-                self.find_remains(&restored)?;
-                if restored.is_partial && self.sources.remains.is_none() {
-                    return Err(self.damaged_target(&restored.snapshot).into());
-                }
+            if let Some(warning) = entry.warning() {
+                self.warn(warning);
             }
+            let snapshot = archive.fetch(entry, &identities, &work_dir, &progress)?;
+            (snapshot, entry.id.time)
+        } else {
+            let restored = self.restore_moment(&restorer)?;
             (restored.snapshot, restored.time)
         };
         if may_be_ahead
@@ -267,6 +273,24 @@ impl Recovery<'_> {
         Ok(())
     }
 
+    /// Restores the point in time that the operator has chosen, or else the latest one.
+    fn restore_moment(&mut self, restorer: &Restorer<'_>) -> Result<Restored, Error> {
+        let restored = match &self.options.goal {
+            Goal::Moment(moment) => restorer.restore(moment)?,
+            _ => restorer.restore(&Moment::Latest)?,
+        };
+        for note in &restored.notes {
+            self.warn(note);
+        }
+        if !self.seen.backup_is_selected {
+            self.find_remains(&restored)?;
+            if restored.is_partial && self.sources.remains.is_none() {
+                return Err(self.damaged_target(&restored.snapshot).into());
+            }
+        }
+        Ok(restored)
+    }
+
     /// The private keys for encrypted backups.
     pub(super) fn identities(&self) -> Result<Vec<Identity>, backup::Error> {
         self.options
@@ -277,14 +301,9 @@ impl Recovery<'_> {
 
     /// The directory for the temporary files of a restore.
     pub(super) fn work_dir(&self) -> PathBuf {
-        match self
-            .config()
-            .backup
-            .as_ref()
-            .map_or("", |backup| &backup.work_dir)
-        {
-            "" => doctor_host::existing_ancestor(&self.dirs.data),
-            dir => PathBuf::from(dir),
+        match &self.config().backup {
+            Some(backup) if !backup.work_dir.is_empty() => PathBuf::from(&backup.work_dir),
+            _ => doctor_host::existing_ancestor(&self.dirs.data),
         }
     }
 
@@ -295,18 +314,16 @@ impl Recovery<'_> {
         if !matches!(local.files, Files::Damaged(_)) {
             return Ok(());
         }
-        let remains = self
-            .dirs
-            .remains_after((backup.content.index, backup.content.term))?;
-        if remains.as_ref().is_some_and(|remains| {
-            remains.contradicts(backup.content.index, restored.fingerprint, restored.time)
-        }) {
-            self.sources.has_other_history = true;
+        let end = (backup.content.index, backup.content.term);
+        let Some(mut remains) = self.dirs.remains_after(end)? else {
+            return Ok(());
+        };
+        if remains.contradicts(backup.content.index, restored.fingerprint, restored.time) {
             self.show(
                 "Backup",
                 "It has another history than the WAL, so the two can't be combined.",
             );
-        } else if let Some(mut remains) = remains.filter(|remains| remains.is_linked) {
+        } else if remains.is_linked {
             if local.has_damaged_data_file {
                 remains.end = remains.end.max(local.applied());
             }
@@ -324,7 +341,7 @@ impl Recovery<'_> {
         let own = self.seen.local.survivor();
         Refusal::DamagedTarget {
             revision: restored.content.revision,
-            has_all: own.is_some_and(|survivor| survivor.last().0 >= restored.content.index),
+            has_all: own.is_some_and(|survivor| survivor.last_index() >= restored.content.index),
         }
     }
 
@@ -341,13 +358,8 @@ impl Recovery<'_> {
         self.seen.members.add_file(rows)?;
         self.seen.backup = Some(schema::consistent_index(rows)?);
         let is_on = |rows: &bbolt::Snapshot| schema::auth_enabled(rows).unwrap_or(false);
-        self.sources.loses_authentication = !is_on(rows)
-            && self
-                .seen
-                .local
-                .db
-                .as_ref()
-                .is_some_and(|db| is_on(&db.snapshot()));
+        let local_db = self.seen.local.db.as_ref();
+        self.sources.loses_authentication = !is_on(rows) && local_db.is_some_and(|db| is_on(&db.snapshot()));
         self.sources.description = format!("{name}, revision {}", new_cluster::revision_of(rows)?);
         Ok(())
     }
@@ -356,7 +368,10 @@ impl Recovery<'_> {
     /// since we first looked. New data is an error, because it means that the old cluster is still running somewhere
     /// that this machine can't reach. That is fine if the operator has asked for a copy.
     pub(super) fn check_target_again(&mut self) -> Result<(), Error> {
-        let Some(archive) = self.sources.archive.as_ref().filter(|_| !self.seen.wants_copy()) else {
+        if self.seen.wants_copy() {
+            return Ok(());
+        }
+        let Some(archive) = &self.sources.archive else {
             return Ok(());
         };
         let recorded = archive.location.replacements()?.after(archive.cluster_id);

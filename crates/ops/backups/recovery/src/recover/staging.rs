@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use api::etcdserverpb::AlarmType;
-use backup::{Replayer, Rules};
+use backup::Rules;
 use bbolt::Db;
 use fence::Fence;
 use types::{MemberId, Revision};
@@ -23,8 +23,6 @@ use crate::restore::Unfinished;
 use crate::snapshot::{SnapshotFile, copy_verified, has_digest};
 use crate::{new_cluster, state_file};
 
-const BATCH_ENTRIES: usize = 1000;
-
 /// How long we wait after unlocking the old data file, before the files are swapped. If etcd was started during the
 /// recovery, it tries to lock that file every 50 ms. The pause lets it take the lock, so that the swap notices the
 /// running etcd.
@@ -37,21 +35,11 @@ impl Recovery<'_> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let data = &self.dirs.data;
-        let is_new = !self.dirs.data.exists();
-        let parent = doctor_host::existing_ancestor(data);
-        let member = data.join("member");
+        let member = self.dirs.data.join("member");
         let wal = self.dirs.wal_dir();
         let on_the_way = member.ancestors().chain(wal.ancestors());
         let missing = Vec::from_iter(on_the_way.filter(|dir| !dir.as_os_str().is_empty() && !dir.exists()));
-        disk::create_dir_synced(&*self.dirs.disk, data).map_err(Error::at(data))?;
-        match self.installation.owner {
-            _ if !is_new => {}
-            Some(owner) if rustix::process::geteuid().is_root() => {
-                lchown(data, Some(owner.uid), Some(owner.gid)).map_err(Error::at(data))?;
-            }
-            _ => copy_owner(&parent, data)?,
-        }
+        self.create_data_dir()?;
         self.lock()?;
         if Unfinished::is_in(&self.dirs.data) {
             let keep = self.dirs.unused_folder(aside::Reason::Recovery, unix_ms())?;
@@ -66,6 +54,23 @@ impl Recovery<'_> {
         done
     }
 
+    /// Creates the data directory if it is missing, and gives it to the member's user, or else to the owner of its parent.
+    fn create_data_dir(&self) -> Result<(), Error> {
+        let data = &self.dirs.data;
+        let existed = data.exists();
+        let parent = doctor_host::existing_ancestor(data);
+        disk::create_dir_synced(&*self.dirs.disk, data).map_err(Error::at(data))?;
+        if existed {
+            return Ok(());
+        }
+        match self.installation.owner {
+            Some(owner) if rustix::process::geteuid().is_root() => {
+                lchown(data, Some(owner.uid), Some(owner.gid)).map_err(Error::at(data))
+            }
+            _ => copy_owner(&parent, data),
+        }
+    }
+
     /// Runs `work` with temporary directories on the member's disks, so that a dry run meets the same obstacles as a real one.
     pub(super) fn rehearse(
         &mut self,
@@ -76,12 +81,10 @@ impl Recovery<'_> {
             tempfile::TempDir::with_prefix_in("dry-run.", &parent).map_err(Error::at(&parent))
         };
         let data = scratch(&self.dirs.data)?;
-        let wal = self
-            .dirs
-            .wal
-            .as_ref()
-            .map(|dir| scratch(&disk::parent(dir)))
-            .transpose()?;
+        let wal = match &self.dirs.wal {
+            Some(dir) => Some(scratch(&disk::parent(dir))?),
+            None => None,
+        };
         let dirs = Directories {
             disk: self.dirs.disk.clone(),
             data: data.path().join("data"),
@@ -98,47 +101,13 @@ impl Recovery<'_> {
         plan: &Plan,
         dirs: &Directories,
     ) -> Result<(NewCluster, Vec<&'static str>), Error> {
-        let source = plan.source;
         let path = dirs.staged_snap_dir().join("db");
-        let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);
-        match (self.seen.local.survivor(), source, snapshot) {
-            (Some(survivor), Source::Survivor, _) => {
-                self.copy(&survivor.data_file, &path)?;
-                self.replay(&survivor.entries, &path)?;
-            }
-            (_, _, Some(snapshot)) => {
-                self.check_room(snapshot.content.bytes)?;
-                snapshot.save_data_file(&path).map_err(Error::at(&path))?;
-                if let Some(remains) = &self.sources.remains {
-                    self.replay(&remains.entries, &path)?;
-                }
-            }
-            _ => {
-                let file = self.sources.file.as_ref().ok_or(Refusal::NoData)?;
-                self.copy(&file.path, &path)?;
-                file.check_unchanged()?;
-            }
-        }
+        self.write_data_file(plan.source, &path)?;
         let db = Db::open(&self.dirs.disk, &path, bbolt::Options::default())?;
         if let Some(violation) = db.check().first() {
             return Err(Refusal::InvalidData(violation.to_string()).into());
         }
-        let alarms = mvcc::schema::alarms(&db.snapshot())?;
-        // Find the alarms that may concern this member. That includes alarms with member ID 0, which the corruption
-        // check uses when it can't tell which member has the wrong data.
-        let mut own = alarms.iter().filter(|alarm| {
-            [Some(MemberId::NONE), self.seen.local.member_id].contains(&Some(alarm.member_id))
-        });
-        // The backups come from the other side of the dispute, so only the operator can choose.
-        let is_our_choice = source == Source::Survivor || !self.seen.backup_is_selected;
-        if is_our_choice && own.any(|alarm| alarm.kind == AlarmType::Corrupt as i32) {
-            return Err(Refusal::Corrupt.into());
-        }
-        if let Some(id) = self.seen.local.member_id.filter(|_| is_our_choice)
-            && (self.dirs).exists(&self.dirs.data.join("member").join(wal::outvoted_marker(id)))?
-        {
-            return Err(Refusal::Outvoted.into());
-        }
+        self.check_undisputed(plan.source, &db)?;
         let mut peer_urls = self.seen.peer_urls.clone();
         peer_urls.sort();
         let member = state_machine::Member {
@@ -160,24 +129,64 @@ impl Recovery<'_> {
         if !self.options.is_dry_run {
             self.set_owner(&fence_file)?;
         }
-        Ok((cluster, super::advice::for_clients(&db)?))
+        Ok((cluster, self.advice_for_clients(&db)?))
+    }
+
+    /// Copies the data of `source` to `path`, and applies the entries of the local WAL that continue it.
+    fn write_data_file(&mut self, source: Source, path: &Path) -> Result<(), Error> {
+        let snapshot = self.sources.snapshot.take().filter(|_| source == Source::Backup);
+        match (self.seen.local.survivor(), source, snapshot) {
+            (Some(survivor), Source::Survivor, _) => {
+                self.copy(&survivor.data_file, path)?;
+                self.replay(&survivor.entries, path)?;
+            }
+            (_, _, Some(snapshot)) => {
+                self.check_room(snapshot.content.bytes)?;
+                snapshot.save_data_file(path).map_err(Error::at(path))?;
+                if let Some(remains) = &self.sources.remains {
+                    self.replay(&remains.entries, path)?;
+                }
+            }
+            _ => {
+                let file = self.sources.file.as_ref().ok_or(Refusal::NoData)?;
+                self.copy(&file.path, path)?;
+                file.check_unchanged()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses the staged data `db` if the cluster has found this member's data to be wrong.
+    fn check_undisputed(&self, source: Source, db: &Db) -> Result<(), Error> {
+        let alarms = mvcc::schema::alarms(&db.snapshot())?;
+        // The backups come from the other side of the dispute, so only the operator can choose them.
+        if source == Source::Backup && self.seen.backup_is_selected {
+            return Ok(());
+        }
+        let own_id = self.seen.local.member_id;
+        for alarm in alarms {
+            // The corruption check names no member when it can't tell which one has the wrong data.
+            let may_be_ours = alarm.member_id == MemberId::NONE || Some(alarm.member_id) == own_id;
+            if may_be_ours && alarm.kind == AlarmType::Corrupt as i32 {
+                return Err(Refusal::Corrupt.into());
+            }
+        }
+        if let Some(id) = own_id
+            && self.dirs.has_doubt(doubts::Doubt::Outvoted(id))?
+        {
+            return Err(Refusal::Outvoted.into());
+        }
+        Ok(())
     }
 
     fn replay(&self, entries: &[wal::Entry], path: &Path) -> Result<(), Error> {
-        let replay = || {
-            // No minimum TTL is needed here, because the member applies its own when it starts.
-            let rules = Rules {
-                min_ttl: 0,
-                checkpoint_persist: self.config().gates.is_on("LeaseCheckpointPersist"),
-                ..Rules::default()
-            };
-            let mut replayer = Replayer::open(path, rules)?;
-            entries
-                .chunks(BATCH_ENTRIES)
-                .try_for_each(|entries| replayer.apply(entries))?;
-            replayer.finish()
+        // No minimum TTL is needed here, because the member applies its own when it starts.
+        let rules = Rules {
+            min_ttl: 0,
+            checkpoint_persist: self.config().gates.is_on("LeaseCheckpointPersist"),
+            ..Rules::default()
         };
-        replay().map_err(Error::Replay)
+        crate::replay::apply_all(path, rules, entries).map_err(Error::Replay)
     }
 
     fn copy(&self, from: &Path, to: &Path) -> Result<(), Error> {
@@ -186,16 +195,15 @@ impl Recovery<'_> {
         self.check_room(bytes)?;
         let mut before = 0;
         copy_verified(&file.path, to, !has_digest(bytes), &mut |done, total| {
-            self.progress("reading", done - std::mem::replace(&mut before, done), total)
+            self.progress("reading", done - before, total);
+            before = done;
         })
     }
 
     pub(super) fn check_room(&self, data_bytes: u64) -> Result<(), Error> {
         let needed = data_bytes + wal::SEGMENT_BYTES;
-        match doctor_host::of_directories(&self.dirs.data, None)
-            .file_systems
-            .first()
-        {
+        let host = doctor_host::of_directories(&self.dirs.data, None);
+        match host.file_systems.first() {
             Some(system) if system.free_bytes.part < needed => Err(Refusal::NoRoom {
                 path: system.path.clone(),
                 needed,
@@ -210,10 +218,8 @@ impl Recovery<'_> {
     /// from another history.
     fn highest_revision(&self, db: &Db) -> Result<Revision, Error> {
         let staged = new_cluster::revision_of(&db.snapshot())?.max(Revision(1));
-        let highest = self
-            .local_revision()
-            .max(self.sources.newest.as_ref().map(|newest| newest.revision))
-            .unwrap_or(Revision::ZERO);
+        let in_target = self.sources.newest.map(|newest| newest.revision);
+        let highest = self.local_revision().max(in_target).unwrap_or(Revision::ZERO);
         // We chose the source with the higher log index, but that doesn't prove that its data is newer. A cluster that
         // loses all its data and restarts keeps its ID and reuses the same indexes. So we also fail if the other source
         // has a higher revision.
@@ -224,7 +230,7 @@ impl Recovery<'_> {
         // history whose loss has been accepted.
         let is_explained = self.seen.backup_is_selected
             || self.seen.wal_continues_backup
-            || self.has_lost_history()
+            || self.holds_lost_data()
             || self.sources.is_newest_given_up;
         if staged < highest && !is_explained {
             return Err(Refusal::DifferentHistories { staged, highest }.into());
@@ -235,6 +241,10 @@ impl Recovery<'_> {
 
     /// Gives the staged files the same owner as the old files, and commits the swap.
     pub(super) fn commit(&mut self) -> Result<(), Error> {
+        assert!(
+            !self.options.is_dry_run,
+            "a dry run leaves the old files in place"
+        );
         let dirs = &self.dirs;
         for dir in [dirs.staged_snap_dir(), dirs.staged_wal_dir()] {
             for entry in dirs.disk.list(&dir).map_err(Error::at(&dir))? {

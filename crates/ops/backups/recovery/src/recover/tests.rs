@@ -171,7 +171,7 @@ impl Rig {
                 goal: Goal::Newest,
                 is_dry_run: false,
                 accepts_loss: false,
-                is_copy: Some(false),
+                purpose: Some(Purpose::Replacement),
                 unrelated_urls: Vec::new(),
                 backup_target: None,
                 backup_cluster: None,
@@ -491,12 +491,12 @@ fn every_refusal_has_its_cause_and_its_advice() {
             rig.store(db);
         }).run();
         NoData, "--snapshot" => Rig::empty(&[]).run();
-        NoPurpose, "--as=copy" => Rig::survivor().backup(3, 10).with(|rig| rig.options.is_copy = None).run();
+        NoPurpose, "--as=copy" => Rig::survivor().backup(3, 10).with(|rig| rig.options.purpose = None).run();
         UnknownCluster, "--cluster-id" => Rig::empty(&[Stopped; 2]).snapshot().backup(3, 10).run();
         Recovered(_), "add ab" => Rig::survivor().backup(3, 10).replaced()
             .run_with(|_, answers| assert!(answers.gone.remove("ab")));
         Unconfirmed, "--gone" => Rig::survivor().run_with(|_, answers| assert!(answers.gone.remove("m2")));
-        Changed, "one machine" => Rig::empty(&[Stopped; 2]).snapshot().with(|rig| rig.options.is_copy = None)
+        Changed, "one machine" => Rig::empty(&[Stopped; 2]).snapshot().with(|rig| rig.options.purpose = None)
             .run_with(|rig, _| rig.write_member());
         StillWrites, "network" => Rig::survivor().backup(3, 10).run_with(|rig, _| drop(rig.back_up(9, 20)));
 
@@ -636,14 +636,14 @@ fn no_data_is_given_up_for_another_cluster_without_a_confirmation() {
 
 #[test]
 fn a_replacement_names_the_earlier_ones_and_a_copy_leaves_no_trace() {
-    for is_copy in [true, false] {
+    for (purpose, expected) in [(Purpose::Copy, [1, 0]), (Purpose::Replacement, [2, 1])] {
         let mut rig = Rig::survivor().backup(3, 10).replaced();
-        rig.options.is_copy = Some(is_copy);
+        rig.options.purpose = Some(purpose);
         let old = rig.archive();
         rig.run().result.unwrap();
         let records = old.location.replacements().unwrap();
         let counts = [old.cluster_id, 0xab].map(|id| records.after(id).len());
-        assert_eq!(counts, if is_copy { [1, 0] } else { [2, 1] });
+        assert_eq!(counts, expected);
     }
 }
 
@@ -654,7 +654,7 @@ fn a_second_recovery_keeps_the_record_of_the_first() {
     rig.run().result.unwrap();
     // The file has no member in common with the new cluster, so nothing says what it would replace.
     assert_eq!(rig.run().refusal(), Some(&Refusal::UnknownCluster));
-    let rig = rig.with(|rig| rig.options.is_copy = None);
+    let rig = rig.with(|rig| rig.options.purpose = None);
     rig.run().result.unwrap();
     let told = rig.call(|recovery| {
         recovery.examine()?;
@@ -763,7 +763,7 @@ fn a_directory_with_an_interrupted_restore_counts_as_empty() {
     let rig = Rig::empty(&[Peer::Stopped; 2])
         .snapshot()
         .touch("member")
-        .with(|rig| rig.options.is_copy = None);
+        .with(|rig| rig.options.purpose = None);
     rig.run().result.unwrap();
     assert!(rig.data_file().exists());
 }
@@ -775,4 +775,23 @@ fn writes_that_the_cluster_lacks_are_only_given_up_on_request() {
     assert!(told.advice.contains("mainstay rejoin --accept-loss"), "{told:?}");
     rig.options.accepts_loss = true;
     rig.run().result.unwrap();
+}
+
+#[test]
+fn only_members_without_auto_cluster_are_asked_for_a_join_user() {
+    for has_list in [false, true] {
+        let mut rig = Rig::survivor();
+        if has_list {
+            rig.flags.push(format!("--auto-cluster=m1={OWN_URL}"));
+        }
+        let db = open(&rig.data_file());
+        put(&db, schema::AUTH, "authEnabled", [1]);
+        let told = rig.call(|recovery| {
+            let advice = recovery.advice_for_clients(&db)?.join("\n");
+            assert!(advice.contains("users and passwords"), "{advice}");
+            assert_eq!(advice.contains("ETCD_JOIN_USER"), !has_list, "{advice}");
+            Ok(())
+        });
+        told.result.unwrap();
+    }
 }

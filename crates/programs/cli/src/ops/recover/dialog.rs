@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::io::{IsTerminal, stdin};
 
 use installation::Installation;
-use recovery::{Action, Answers, Files, Outcome, Plan, Recovery, Rejoin, Source};
+use recovery::{Action, Answers, Files, Outcome, Plan, Purpose, Recovery, Rejoin, Source};
 use serde_json::json;
 use types::ClusterId;
 
@@ -154,14 +154,14 @@ impl Dialog<'_> {
     }
 
     /// Asks whether the new cluster is a copy. Only a person is asked, because a script's input is meant for the next question.
-    pub(super) fn ask_purpose(&self) -> Result<Option<bool>, Failure> {
+    pub(super) fn ask_purpose(&self) -> Result<Option<Purpose>, Failure> {
         let mut answer = String::new();
         if stdin().is_terminal() {
             self.show("A replacement makes the old cluster refuse writes if it comes back. A copy leaves it alone, as in a drill.");
             self.show("Type 'replacement' or 'copy':");
             stdin().read_line(&mut answer)?;
         }
-        Ok(super::is_copy(answer.trim()))
+        Ok(super::parse_purpose(answer.trim()))
     }
 
     /// Gets the operator's confirmation, from `--gone` and `--confirm`. If neither flag is given, reads

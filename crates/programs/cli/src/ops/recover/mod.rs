@@ -4,7 +4,7 @@
 mod dialog;
 
 use installation::{Installation, Search};
-use recovery::{Action, Event, Goal, Options, Recovery};
+use recovery::{Action, Event, Goal, Options, Purpose, Recovery};
 use tokio::runtime::Runtime;
 
 use super::backup::{CLUSTER_ID, KEY_FILE, TARGET, failed, progress, setting};
@@ -151,34 +151,51 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     };
     let mut recovery = Recovery::new(&installation, &options, runtime, &observer);
     if is_repair {
-        let outcome =
-            (recovery.repair()).map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
-        dialog.show_outcome(&outcome);
-        dialog.print_json(&serde_json::json!({"damaged_file": outcome.damaged_file}));
-        return Ok(());
+        repair(&mut recovery, &dialog)
+    } else {
+        plan_and_carry_out(&mut recovery, &dialog, &options)
     }
-    let mut action = recovery
-        .plan()
-        .map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
+}
+
+fn repair(recovery: &mut Recovery<'_>, dialog: &Dialog<'_>) -> Result<(), Failure> {
+    let outcome = recovery.repair().map_err(|error| explain(recovery, &error))?;
+    dialog.show_outcome(&outcome);
+    dialog.print_json(&serde_json::json!({"damaged_file": outcome.damaged_file}));
+    Ok(())
+}
+
+fn plan_and_carry_out(
+    recovery: &mut Recovery<'_>,
+    dialog: &Dialog<'_>,
+    options: &Options,
+) -> Result<(), Failure> {
+    let mut action = recovery.plan().map_err(|error| explain(recovery, &error))?;
     if matches!(action, Action::Replace(_))
         && recovery.situation().lacks_purpose()
         && !options.is_dry_run
-        && let Some(is_copy) = dialog.ask_purpose()?
+        && let Some(purpose) = dialog.ask_purpose()?
     {
-        action = (recovery.set_purpose(is_copy))
-            .map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
+        action = recovery
+            .set_purpose(purpose)
+            .map_err(|error| explain(recovery, &error))?;
     }
-    dialog.show_plan(&recovery, &action);
+    dialog.show_plan(recovery, &action);
     if options.is_dry_run {
-        dialog.show_how_to_proceed(&recovery, &action);
+        dialog.show_how_to_proceed(recovery, &action);
         dialog.report(&action, None);
         return Ok(());
     }
-    let outcome = recovery.carry_out(&action, &dialog.ask(&recovery, &action)?);
-    let outcome = outcome.map_err(|error| failed(&error).with_tip(recovery.advice(&error)))?;
+    let answers = dialog.ask(recovery, &action)?;
+    let outcome = recovery
+        .carry_out(&action, &answers)
+        .map_err(|error| explain(recovery, &error))?;
     dialog.show_outcome(&outcome);
     dialog.report(&action, Some(&outcome));
     Ok(())
+}
+
+fn explain(recovery: &Recovery<'_>, error: &recovery::Error) -> Failure {
+    failed(error).with_tip(recovery.advice(error))
 }
 
 /// The options that all three commands have.
@@ -192,7 +209,7 @@ fn base_options(context: &Context, goal: Goal) -> Options {
         is_dry_run: false,
         unrelated_urls: Vec::new(),
         accepts_loss: false,
-        is_copy: None,
+        purpose: None,
         backup_target: None,
         backup_cluster: None,
         key_file: None,
@@ -231,13 +248,13 @@ fn recover_options(context: &Context, installation: &Installation) -> Result<Opt
         context,
         options_with_backups(context, installation, goal(parsed)?),
     );
+    let mut purpose = None;
+    if parsed.given("as") {
+        let invalid = || Failure::bad_args("--as must be 'copy' or 'replacement'");
+        purpose = Some(parse_purpose(parsed.text("as")).ok_or_else(invalid)?);
+    }
     Ok(Options {
-        is_copy: match parsed.text("as") {
-            _ if !parsed.given("as") => None,
-            word => {
-                Some(is_copy(word).ok_or_else(|| Failure::bad_args("--as must be 'copy' or 'replacement'"))?)
-            }
-        },
+        purpose,
         backup_target: options.backup_target.filter(|_| !parsed.is("no-backup")),
         backup_cluster: parsed
             .given(CLUSTER_ID.name)
@@ -246,9 +263,13 @@ fn recover_options(context: &Context, installation: &Installation) -> Result<Opt
     })
 }
 
-/// Parses the purpose of a recovery.
-fn is_copy(word: &str) -> Option<bool> {
-    ["copy", "replacement"].contains(&word).then_some(word == "copy")
+/// Parses the value of `--as`, or the answer to the same question.
+fn parse_purpose(word: &str) -> Option<Purpose> {
+    match word {
+        "copy" => Some(Purpose::Copy),
+        "replacement" => Some(Purpose::Replacement),
+        _ => None,
+    }
 }
 
 /// Where the flags say that the data should come from. Fails if they contradict each other.

@@ -8,7 +8,7 @@ use bbolt::{Snapshot, Wait};
 use bytes::Bytes;
 use mvcc::schema::{self, Rows};
 use mvcc::{Error, Record, RevKey};
-use types::Revision;
+use types::{LeaseId, Revision};
 
 /// What has become of an old data file's writes in a new one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub enum Comparison {
     Differs,
 }
 
-/// One side of a comparison.
+/// The revision history in a data file, as one side of a comparison.
 #[derive(Clone, Copy)]
 pub struct History<'a> {
     /// The data file.
@@ -83,6 +83,7 @@ pub fn compare(old: History<'_>, new: History<'_>) -> Result<Comparison, Error> 
     let mut old_row = old.first()?;
     let mut new_row = new.first()?;
     loop {
+        // Take the earlier of the two rows. `Less` means that only the old file has it, and `Greater` only the new one.
         let (side, (at, value)) = match (&old_row, &new_row) {
             (Some(old), Some(new)) => (old.cmp(new), old.min(new)),
             (Some(old), None) => (Ordering::Less, old),
@@ -119,7 +120,9 @@ struct Walk {
     hidden: BTreeMap<Vec<u8>, bool>,
     /// The keys whose latest value is only in the new file, although the old file has passed its revision.
     unmatched: BTreeSet<Vec<u8>>,
-    lacking: Option<(u64, Vec<u8>)>,
+    /// How many old rows the new file lacks although it can't have compacted them, and the key of the first.
+    lacking: u64,
+    first_lacking: Option<Vec<u8>>,
     differs: bool,
 }
 
@@ -132,10 +135,11 @@ impl Walk {
 
     fn only_old(&mut self, at: RevKey, record: &Record<'_>) {
         if at.rev.main > self.new_compacted {
-            self.lacking.get_or_insert_with(|| (0, record.key.to_vec())).0 += 1;
+            self.lacking += 1;
+            self.first_lacking.get_or_insert_with(|| record.key.to_vec());
         } else {
-            self.hidden
-                .insert(record.key.to_vec(), !at.tombstone && record.lease.0 == 0);
+            let is_lasting = !at.tombstone && record.lease == LeaseId::NONE;
+            self.hidden.insert(record.key.to_vec(), is_lasting);
         }
     }
 
@@ -155,15 +159,23 @@ impl Walk {
         }
     }
 
+    /// Combines the result for the keys with that for the users and roles. The worse one counts.
     fn finish(self, auth: Comparison) -> Comparison {
-        match self.lacking {
-            Some((changes, key)) => Comparison::Lacks { changes, key },
-            None if self.differs || !self.unmatched.is_empty() => Comparison::Differs,
-            None if self.hidden.is_empty() || auth != Comparison::Included => auth,
-            None => match self.hidden.into_iter().find(|(_, is_lasting)| *is_lasting) {
-                Some((key, _)) => unknown("key", &key),
-                None => Comparison::Superseded,
-            },
+        if let Some(key) = self.first_lacking {
+            return Comparison::Lacks {
+                changes: self.lacking,
+                key,
+            };
+        }
+        if self.differs || !self.unmatched.is_empty() {
+            return Comparison::Differs;
+        }
+        if self.hidden.is_empty() || auth != Comparison::Included {
+            return auth;
+        }
+        match self.hidden.into_iter().find(|(_, is_lasting)| *is_lasting) {
+            Some((key, _)) => unknown("key", &key),
+            None => Comparison::Superseded,
         }
     }
 }
@@ -183,10 +195,10 @@ fn compare_auth(old: &Snapshot, new: &Snapshot) -> Result<Comparison, Error> {
         let only_old = old.iter().find(|row| new.binary_search(row).is_err());
         missing = missing.or(only_old.map(|(name, _)| unknown(kind, name)));
     }
-    Ok(match differs && revision(new)? <= revision(old)? {
-        true => Comparison::Differs,
-        false => missing.unwrap_or(Comparison::Included),
-    })
+    if differs && revision(new)? <= revision(old)? {
+        return Ok(Comparison::Differs);
+    }
+    Ok(missing.unwrap_or(Comparison::Included))
 }
 
 fn unknown(kind: &str, name: &[u8]) -> Comparison {

@@ -15,6 +15,7 @@ use crate::reason::Reason;
 
 pub(crate) const RECORD: &str = "set-aside.json";
 const RECORD_BYTES_MAX: usize = 4096;
+const COPY_BYTES: usize = 1 << 20;
 
 /// The length of a time in a name, `YYYYMMDDhhmmss` in UTC.
 const TIME_DIGITS: usize = 14;
@@ -76,20 +77,17 @@ impl Folder {
     /// The folder at `path`, or `None` if its name isn't one that we give to copies.
     pub fn at(path: &Path, wal_dir: Option<&Path>) -> Option<Folder> {
         let name = path.file_name()?.to_str()?;
-        let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-        let (stem, _) = (name.split_once('.').filter(|(_, number)| is_number(number))).unwrap_or((name, ""));
-        let timed = (stem.rsplit_once('-')).filter(|(_, time)| time.len() == TIME_DIGITS && is_number(time));
-        let prefix = timed.map_or(stem, |(prefix, _)| prefix);
-        let reason = Reason::ALL.into_iter().find(|reason| reason.prefix() == prefix)?;
-        let time = timed.map(|(_, digits)| {
-            let [month, day, hour, minute, second] = [4, 6, 8, 10, 12].map(|at| &digits[at..at + 2]);
-            format!("{}-{month}-{day}T{hour}:{minute}:{second}Z", &digits[..4])
-        });
-        let beside = wal_dir
-            .and_then(|wal| Some(wal.with_file_name(format!("{}.{name}", wal.file_name()?.display()))));
-        (time.is_some() || matches!(reason, Reason::Removed | Reason::Restore)).then(|| Folder {
+        let (reason, time) = parse_name(name)?;
+        let wal = if let Some(dir) = wal_dir
+            && let Some(dir_name) = dir.file_name()
+        {
+            dir.with_file_name(format!("{}.{name}", dir_name.display()))
+        } else {
+            path.join("member/wal")
+        };
+        Some(Folder {
             path: path.to_owned(),
-            wal: beside.unwrap_or_else(|| path.join("member/wal")),
+            wal,
             reason,
             time,
         })
@@ -99,23 +97,16 @@ impl Folder {
     /// one of the two places.
     pub fn take_data_file(&self, disk: &Arc<dyn Disk>, file: &Path) -> io::Result<PathBuf> {
         let kept = self.path.join("db");
-        let fill = || {
-            self.write_record(&**disk, Extent::of_file(disk, file))?;
-            match disk.rename(file, &kept) {
-                // `member` may be a mount point.
-                Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
-                    copy(&**disk, file, &kept).map(|()| true)
-                }
-                renamed => renamed.map(|()| false),
-            }
-        };
-        let is_copied = fill().inspect_err(|_| {
+        let recorded = self.write_record(&**disk, Extent::of_file(disk, file));
+        let placed = recorded.and_then(|()| rename_or_copy(&**disk, file, &kept));
+        let placed = placed.inspect_err(|_| {
+            // The folder may only go if the file is certainly still in its old place.
             if matches!(disk.metadata(file), Ok(Some(_))) {
                 drop(disk.remove_dir_all(&self.path));
             }
         })?;
         disk.sync_dir(&self.path)?;
-        if is_copied {
+        if placed == Placed::Copied {
             disk.remove_file(file)?;
         }
         disk::sync_parent(&**disk, file)?;
@@ -167,13 +158,15 @@ impl Folder {
 
     /// How far the copy goes, according to its record or else to its data file.
     pub(crate) fn extent(&self, disk: &Arc<dyn Disk>) -> Extent {
+        self.read_record(&**disk)
+            .unwrap_or_else(|| Extent::of_file(disk, &self.data_file(&**disk)))
+    }
+
+    fn read_record(&self, disk: &dyn Disk) -> Option<Extent> {
+        let file = disk.open(&self.path.join(RECORD), Open::Read).ok()?;
         let mut bytes = [0; RECORD_BYTES_MAX];
-        let read =
-            (disk.open(&self.path.join(RECORD), Open::Read)).and_then(|file| file.read_at(&mut bytes, 0));
-        let recorded = read
-            .ok()
-            .and_then(|len| serde_json::from_slice(&bytes[..len]).ok());
-        recorded.unwrap_or_else(|| Extent::of_file(disk, &self.data_file(&**disk)))
+        let len = file.read_at(&mut bytes, 0).ok()?;
+        serde_json::from_slice(&bytes[..len]).ok()
     }
 
     fn write_record(&self, disk: &dyn Disk, extent: Extent) -> io::Result<()> {
@@ -191,16 +184,63 @@ impl Folder {
     }
 }
 
+/// Returns the reason and the time in a name of the form `REASON-TIME`, which may end with `.NUMBER`.
+fn parse_name(name: &str) -> Option<(Reason, Option<String>)> {
+    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    let stem = match name.split_once('.') {
+        Some((stem, number)) if is_number(number) => stem,
+        _ => name,
+    };
+    let (prefix, time) = match stem.rsplit_once('-') {
+        Some((prefix, digits)) if digits.len() == TIME_DIGITS && is_number(digits) => {
+            (prefix, Some(rfc_3339(digits)))
+        }
+        _ => (stem, None),
+    };
+    let reason = Reason::ALL.into_iter().find(|reason| reason.prefix() == prefix)?;
+    // Version 1.1.0 put no time into these names.
+    let may_lack_time = matches!(reason, Reason::Removed | Reason::Restore);
+    (time.is_some() || may_lack_time).then_some((reason, time))
+}
+
+fn rfc_3339(digits: &str) -> String {
+    debug_assert_eq!(digits.len(), TIME_DIGITS);
+    let year = &digits[..4];
+    let [month, day, hour, minute, second] = [4, 6, 8, 10, 12].map(|at| &digits[at..at + 2]);
+    format!("{year}-{month}-{day}T{hour}:{minute}:{second}Z")
+}
+
+/// How a file has reached its new path.
+#[derive(PartialEq, Eq)]
+enum Placed {
+    Renamed,
+    Copied,
+}
+
+fn rename_or_copy(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<Placed> {
+    match disk.rename(from, to) {
+        Ok(()) => Ok(Placed::Renamed),
+        // `member` may be a mount point.
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+            copy(disk, from, to)?;
+            Ok(Placed::Copied)
+        }
+        Err(error) => Err(error),
+    }
+}
+
 fn copy(disk: &dyn Disk, from: &Path, to: &Path) -> io::Result<()> {
     let from = disk.open(from, Open::Read)?;
     let to = disk.open(to, Open::CreateNew)?;
-    let mut buffer = vec![0; 1 << 20];
+    let mut buffer = vec![0; COPY_BYTES];
     let mut offset = 0;
     loop {
-        match from.read_at(&mut buffer, offset)? {
-            0 => return to.sync_all(),
-            len => offset += to.write_at(&buffer[..len], offset).map(|()| len as u64)?,
+        let len = from.read_at(&mut buffer, offset)?;
+        if len == 0 {
+            return to.sync_all();
         }
+        to.write_at(&buffer[..len], offset)?;
+        offset += len as u64;
     }
 }
 
@@ -212,9 +252,14 @@ fn is_blank(disk: &Arc<dyn Disk>, path: &Path) -> io::Result<bool> {
     match disk.metadata(path)? {
         None => Ok(true),
         Some(found) if !found.is_dir => Ok(found.len == 0 || Extent::of_file(disk, path) == blank),
-        Some(_) => (disk.list(path)?.iter()).try_fold(true, |all, entry| {
-            Ok(all && is_blank(disk, &path.join(&entry.name))?)
-        }),
+        Some(_) => {
+            for entry in disk.list(path)? {
+                if !is_blank(disk, &path.join(&entry.name))? {
+                    return Ok(false);
+                }
+            }
+            Ok(true)
+        }
     }
 }
 

@@ -38,7 +38,9 @@ pub fn list(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> io
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             entries => entries?,
         };
-        copies.extend((entries.iter()).filter_map(|entry| Kept::at(disk, &dir.join(&entry.name), wal_dir)));
+        for entry in entries {
+            copies.extend(Kept::at(disk, &dir.join(&entry.name), wal_dir));
+        }
     }
     Ok(copies)
 }
@@ -46,25 +48,34 @@ pub fn list(disk: &Arc<dyn Disk>, data_dir: &Path, wal_dir: Option<&Path>) -> io
 impl Kept {
     /// Describes what is at `path`, or returns `None` if that isn't a copy. `wal_dir` is its member's `--wal-dir`.
     pub fn at(disk: &Arc<dyn Disk>, path: &Path, wal_dir: Option<&Path>) -> Option<Kept> {
-        let Some(folder) = Folder::at(path, wal_dir) else {
-            let (reason, extent) = match path.file_name()?.to_str()? {
-                name if name.ends_with(".broken") => (Reason::Damaged, Extent::default()),
-                // Version 1.1.0 kept a journal's cache under this name.
-                name if name.starts_with("db.lost-") => (Reason::LostWrites, Extent::of_file(disk, path)),
-                _ => return None,
-            };
-            return Some(Kept {
-                path: path.to_owned(),
-                wal: None,
-                reason,
-                time: None,
-                extent,
-            });
+        match Folder::at(path, wal_dir) {
+            Some(folder) => Kept::in_folder(disk, folder, wal_dir),
+            None => Kept::in_file(disk, path),
+        }
+    }
+
+    fn in_file(disk: &Arc<dyn Disk>, path: &Path) -> Option<Kept> {
+        let (reason, extent) = match path.file_name()?.to_str()? {
+            name if name.ends_with(".broken") => (Reason::Damaged, Extent::default()),
+            // Version 1.1.0 kept a journal's cache under this name.
+            name if name.starts_with("db.lost-") => (Reason::LostWrites, Extent::of_file(disk, path)),
+            _ => return None,
         };
+        Some(Kept {
+            path: path.to_owned(),
+            wal: None,
+            reason,
+            time: None,
+            extent,
+        })
+    }
+
+    fn in_folder(disk: &Arc<dyn Disk>, folder: Folder, wal_dir: Option<&Path>) -> Option<Kept> {
         let has_own_wal = wal_dir.is_some() && !matches!(disk.metadata(&folder.wal), Ok(None));
         // A crash can leave a folder into which nothing has been moved.
-        let is_empty =
-            (disk.list(path)).is_ok_and(|entries| entries.iter().all(|entry| entry.name == RECORD));
+        let is_empty = disk
+            .list(&folder.path)
+            .is_ok_and(|entries| entries.iter().all(|entry| entry.name == RECORD));
         (has_own_wal || !is_empty).then(|| Kept {
             extent: folder.extent(disk),
             path: folder.path,

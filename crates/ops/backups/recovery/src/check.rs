@@ -4,10 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use api::etcdserverpb::Metadata;
+use api::etcdserverpb::{AlarmType, Metadata};
 use api::version::ReleaseLine;
 use bbolt::{Db, Options};
 use disk::{Disk, RealDisk};
+use doubts::Doubt;
 use mvcc::{Store, StoreOptions, Wait, schema};
 use prost::Message;
 use serde_json::json;
@@ -16,7 +17,6 @@ use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Record, Records, SnapshotRecord, Summary, Tail, snapfile};
 
 use crate::error::Error;
-use crate::local::{CANNOT_FOLLOW, OTHER_HISTORY};
 use crate::restore::Unfinished;
 use crate::snapshot::OnProgress;
 
@@ -65,35 +65,44 @@ pub fn check(dir: &Path, wal_dir: Option<&Path>, progress: OnProgress<'_>) -> Re
 pub fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doctor::Files {
     let disk = RealDisk::shared();
     let mut files = doctor::Files::default();
-    if !matches!(wal::exists(&*disk, wal_dir), Ok(false)) {
-        // Try twice, because a running member may change its WAL while we read it.
-        let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
-        let found = look().or_else(|_| look());
-        files.refusals.extend(found.unwrap_or_else(|error| match error {
-            // `rejoin` has replaced the WAL with a marker that tells the member to join a cluster. That is fine
-            // if the member is configured to join.
-            wal::Error::MustJoin(_) if joins => None,
-            wal::Error::MustJoin(_) | wal::Error::Exchanging(_) => Some(error.to_string()),
-            _ => Some(format!(
-                "the WAL cannot be searched for keys of the v2 API: {error}"
-            )),
-        }));
+    if matches!(wal::exists(&*disk, wal_dir), Ok(false)) {
+        return files;
     }
+    // Try twice, because a running member may change its WAL while we read it.
+    let look = || v2_data(&*disk, &data_dir.join("member/snap"), wal_dir);
+    let refusal = match look().or_else(|_| look()) {
+        Ok(found) => found,
+        // `rejoin` has replaced the WAL with a marker that tells the member to join a cluster. That is fine if the
+        // member is configured to join.
+        Err(wal::Error::MustJoin(_)) if joins => None,
+        Err(error @ (wal::Error::MustJoin(_) | wal::Error::Exchanging(_))) => Some(error.to_string()),
+        Err(error) => Some(format!(
+            "the WAL cannot be searched for keys of the v2 API: {error}"
+        )),
+    };
+    files.refusals.extend(refusal);
     files
 }
 
-/// Whether the member stopped itself because its history had diverged from the leader's. A member that does so leaves a
-/// marker file behind.
+/// Whether the member stopped itself because its history had diverged from the leader's, or may have.
 pub fn has_met_other_history(data_dir: &Path) -> bool {
-    data_dir.join(OTHER_HISTORY).exists()
+    may_have_doubt(data_dir, Doubt::Diverged)
 }
 
 /// Whether the member has stopped for that reason, or because its own files didn't fit the leader's.
 pub fn has_stopped_for_a_leader(data_dir: &Path) -> bool {
-    has_met_other_history(data_dir) || data_dir.join(CANNOT_FOLLOW).exists()
+    has_met_other_history(data_dir) || may_have_doubt(data_dir, Doubt::CannotFollow)
 }
 
-/// Whether the directory is the cache of a journal's member, which marks it with a file.
+/// A list of doubts that exists but can't be read may hold any of them.
+fn may_have_doubt(data_dir: &Path, doubt: Doubt) -> bool {
+    match doubts::read(&*RealDisk::shared(), data_dir) {
+        Ok(recorded) => recorded.contains(&doubt),
+        Err(_) => doubts::path(data_dir).exists(),
+    }
+}
+
+/// Whether the directory is the cache of a journal's member.
 pub fn is_journal_cache(data_dir: &Path) -> bool {
     data_dir.join("member/journal").exists()
 }
@@ -101,10 +110,8 @@ pub fn is_journal_cache(data_dir: &Path) -> bool {
 /// Looks for data of etcd's v2 API, both in the newest snapshot file and in the WAL entries after that snapshot.
 /// Returns a description if it finds any.
 fn v2_data(disk: &dyn Disk, snap_dir: &Path, wal_dir: &Path) -> Result<Option<String>, wal::Error> {
-    let newest = wal::valid_snapshot_records(disk, wal_dir)?
-        .0
-        .pop()
-        .unwrap_or_default();
+    let (mut records, _) = wal::valid_snapshot_records(disk, wal_dir)?;
+    let newest = records.pop().unwrap_or_default();
     let path = snap_dir.join(format!("{:016x}-{:016x}.snap", newest.term, newest.index));
     let has_keys = snapfile::read(disk, &path)
         .is_ok_and(|file| state_machine::v2store::parse(&file.data).is_ok_and(|store| store.has_user_data));
@@ -144,43 +151,7 @@ fn files_of(dir: &Path, wal_dir: Option<&Path>) -> Result<Files, Error> {
 
 fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report, Error> {
     let mut report = Report::default();
-    // Opening the data file locks it. That fails if the member is running, and also keeps the member from starting
-    // during the check.
-    let options = Options {
-        read_only: true,
-        ..Options::default()
-    };
-    let db = match files.disk.metadata(&files.db) {
-        Ok(Some(found)) if found.len > 0 => match Db::open(&files.disk, &files.db, options) {
-            Ok(db) => Some(db),
-            Err(bbolt::Error::Locked { .. }) => return Err(Error::Running(dir.to_owned())),
-            Err(error) => {
-                report.problems.push(problem(&error, error.is_damage()));
-                None
-            }
-        },
-        Ok(_) => {
-            let db = files.db.display();
-            // The data file is missing. If the WAL still has its initial snapshot record at index 0, it holds every
-            // entry since the cluster began, so the member can recreate the data file.
-            match wal::snapshot_record_before(&*files.disk, &files.wal_dir, LogIndex::ZERO) {
-                Ok(Some(_)) if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) => {
-                    report.problems.push(format!(
-                        "the data file {db} is missing, and 'mainstay rejoin' has run without --wal-dir; run it \
-                         again with that flag"
-                    ));
-                }
-                Ok(Some(_)) => report.notes.push(format!(
-                    "the data file {db} is missing; the next start creates it from the WAL, which is complete"
-                )),
-                _ => report
-                    .problems
-                    .push(format!("the data file {db} is missing; {REPAIR}")),
-            }
-            None
-        }
-        Err(error) => return Err(Error::Io(files.db.clone(), error)),
-    };
+    let db = open_data_file(dir, files, &mut report)?;
     let log = match read_log(files) {
         Ok(log) => Some(log),
         Err(text) => {
@@ -190,20 +161,24 @@ fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report
     };
     if let Some(log) = &log {
         describe_log(files, log, &mut report);
-        report.refusals.extend(
-            v2_data(&*files.disk, &files.snap_dir, &files.wal_dir)
-                .ok()
-                .flatten(),
-        );
+        if let Ok(Some(text)) = v2_data(&*files.disk, &files.snap_dir, &files.wal_dir) {
+            report.refusals.push(text);
+        }
     }
-    if has_met_other_history(dir) {
+    let recorded = doubts::read(&*files.disk, dir).unwrap_or_else(|error| {
+        report
+            .problems
+            .push(format!("{}: {error}", doubts::path(dir).display()));
+        Default::default()
+    });
+    if recorded.contains(&Doubt::Diverged) {
         report.refusals.push(
             "the member has stopped because the leader had another history, so it may have the only copy of the data; do not \
              replace it, and run 'mainstay recover --dry-run'"
                 .to_owned(),
         );
     }
-    if dir.join(CANNOT_FOLLOW).exists() {
+    if recorded.contains(&Doubt::CannotFollow) {
         let found = "the member has stopped because its cluster can't continue from these files";
         report.problems.push(problem(&found, true));
     }
@@ -216,6 +191,50 @@ fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report
         }
     }
     Ok(report)
+}
+
+/// Opens the data file, or reports why it can't be used. Opening locks the file, which fails if the member is running,
+/// and also keeps the member from starting during the check.
+fn open_data_file(dir: &Path, files: &Files, report: &mut Report) -> Result<Option<Db>, Error> {
+    let found = files.disk.metadata(&files.db).map_err(Error::at(&files.db))?;
+    if found.is_none_or(|file| file.len == 0) {
+        report_missing_data_file(files, report);
+        return Ok(None);
+    }
+    match open_read_only(files, &files.db) {
+        Ok(db) => Ok(Some(db)),
+        Err(bbolt::Error::Locked { .. }) => Err(Error::Running(dir.to_owned())),
+        Err(error) => {
+            report.problems.push(problem(&error, error.is_damage()));
+            Ok(None)
+        }
+    }
+}
+
+fn open_read_only(files: &Files, path: &Path) -> Result<Db, bbolt::Error> {
+    let options = Options {
+        read_only: true,
+        ..Options::default()
+    };
+    Db::open(&files.disk, path, options)
+}
+
+fn report_missing_data_file(files: &Files, report: &mut Report) {
+    let missing = format!("the data file {} is missing", files.db.display());
+    // If the WAL still has its initial snapshot record at index 0, it holds every entry since the cluster began, so the
+    // member can recreate the data file.
+    let initial = wal::snapshot_record_before(&*files.disk, &files.wal_dir, LogIndex::ZERO);
+    if !matches!(initial, Ok(Some(_))) {
+        report.problems.push(format!("{missing}; {REPAIR}"));
+    } else if wal::awaits_join(&*files.disk, &files.snap_dir.with_file_name("wal")) {
+        report.problems.push(format!(
+            "{missing}, and 'mainstay rejoin' has run without --wal-dir; run it again with that flag"
+        ));
+    } else {
+        report.notes.push(format!(
+            "{missing}; the next start creates it from the WAL, which is complete"
+        ));
+    }
 }
 
 /// Formats an error for the operator, and appends the repair advice if `is_damage` is set.
@@ -287,13 +306,13 @@ fn check_data_file(files: &Files, db: &Db, log: Option<&Log>, report: &mut Repor
     let path = files.db.display();
     let mut done = 0;
     let total = db.size_in_use();
-    let violations = db.check_from(None, &mut |bytes| {
+    let violations = db.check_with_progress(&mut |bytes| {
         done += bytes;
         progress(done, total);
     });
     if let Some(first) = violations.first() {
         report.problems.push(format!(
-            "the data file {path} is damaged, first at {first} ('etcdutl bbolt check' lists everything); {REPAIR}"
+            "the data file {path} is damaged, first at {first} ('mainstay snapshot status' with that file lists everything); {REPAIR}"
         ));
         return;
     }
@@ -343,27 +362,8 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
         ("compact revision", json!(hash.compact_revision)),
         ("hash", json!(hash.hash)),
     ]);
-    let leases = schema::leases(&rows).map_err(text)?;
-    let mut lost = store.take_attached();
-    lost.retain(|(id, _)| leases.binary_search_by_key(id, |lease| lease.id).is_err());
-    if let Some((id, key)) = lost.first() {
-        report.problems.push(format!(
-            "{} keys have a lease that does not exist, so they never expire; the first is {} with lease {id:x}: start the \
-             member, then put or delete them",
-            lost.len(),
-            gocompat::quote(key)
-        ));
-    }
-    for alarm in schema::alarms(&rows).map_err(text)? {
-        let name = match alarm.kind {
-            1 => "NOSPACE",
-            _ => "CORRUPT",
-        };
-        report.notes.push(format!(
-            "member {:x} has raised the alarm {name}; remove its cause, then run etcdctl alarm disarm",
-            alarm.member_id
-        ));
-    }
+    check_leases(&rows, &mut store, report).map_err(text)?;
+    note_alarms(&rows, report).map_err(text)?;
     let member = log.and_then(|log| Metadata::decode(log.summary.metadata.clone()).ok());
     let member_id = MemberId(member.as_ref().map_or(0, Metadata::node_id));
     if schema::removed_members(&rows).map_err(text)?.contains(&member_id) {
@@ -382,6 +382,36 @@ fn read_store(db: &Db, log: Option<&Log>, report: &mut Report) -> Result<(), Str
         seed: None,
     };
     Machine::restore(store, options).map_err(|error| error.to_string())?;
+    Ok(())
+}
+
+/// Reports the keys whose lease doesn't exist.
+fn check_leases(rows: &bbolt::Snapshot, store: &mut Store, report: &mut Report) -> Result<(), mvcc::Error> {
+    let leases = schema::leases(rows)?;
+    let mut lost = store.take_attached();
+    lost.retain(|(id, _)| leases.binary_search_by_key(id, |lease| lease.id).is_err());
+    if let Some((id, key)) = lost.first() {
+        report.problems.push(format!(
+            "{} keys have a lease that does not exist, so they never expire; the first is {} with lease {id:x}: start the \
+             member, then put or delete them",
+            lost.len(),
+            gocompat::quote(key)
+        ));
+    }
+    Ok(())
+}
+
+fn note_alarms(rows: &bbolt::Snapshot, report: &mut Report) -> Result<(), mvcc::Error> {
+    for alarm in schema::alarms(rows)? {
+        let name = match AlarmType::try_from(alarm.kind) {
+            Ok(AlarmType::Nospace) => "NOSPACE",
+            _ => "CORRUPT",
+        };
+        report.notes.push(format!(
+            "member {:x} has raised the alarm {name}; remove its cause, then run etcdctl alarm disarm",
+            alarm.member_id
+        ));
+    }
     Ok(())
 }
 
@@ -452,11 +482,7 @@ fn compare(
 
 /// Checks the pages of a data file that was received from the leader as a snapshot.
 fn check_received(files: &Files, path: &Path) -> Result<(), String> {
-    let options = bbolt::Options {
-        read_only: true,
-        ..bbolt::Options::default()
-    };
-    let db = Db::open(&files.disk, path, options).map_err(|error| error.to_string())?;
+    let db = open_read_only(files, path).map_err(|error| error.to_string())?;
     match db.check().first() {
         Some(first) => Err(format!(
             "{} is damaged, first at {first}; {REPAIR}",

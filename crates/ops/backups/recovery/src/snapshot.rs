@@ -46,6 +46,8 @@ const FORMATS: [(usize, &[u8], &str, &str); 12] = [
 ];
 /// How many bytes we need to recognise the first page of a data file. They hold the page header and the magic number.
 const META_START_BYTES: usize = 20;
+/// How much of a file we search for a signature, or for the first page of a data file.
+const START_BYTES: u64 = 4096;
 const GZIP: &[u8] = b"\x1f\x8b\x08";
 
 /// A regular, uncompressed file.
@@ -55,15 +57,24 @@ pub struct SnapshotFile {
     /// The unpacked copy, which is deleted when this value is dropped.
     _copy: Option<NamedTempFile>,
     /// The state of `path` when we opened it.
-    opened: Version,
+    opened: Option<Version>,
 }
 
-/// A file's inode, size and modification time.
-type Version = Option<(u64, u64, SystemTime)>;
+/// What changes when a file is replaced or written to.
+#[derive(PartialEq, Eq)]
+struct Version {
+    inode: u64,
+    bytes: u64,
+    modified: SystemTime,
+}
 
-fn version(path: &Path) -> Version {
+fn version(path: &Path) -> Option<Version> {
     let file = path.metadata().ok()?;
-    Some((file.ino(), file.len(), file.modified().ok()?))
+    Some(Version {
+        inode: file.ino(),
+        bytes: file.len(),
+        modified: file.modified().ok()?,
+    })
 }
 
 impl SnapshotFile {
@@ -85,28 +96,14 @@ impl SnapshotFile {
                 true => Box::new(MultiGzDecoder::new(whole)),
                 false => Box::new(whole),
             };
-            let mut unpack = || {
-                let mut to = tempfile::Builder::new().prefix("db.tmp.").tempfile_in(work_dir)?;
-                io::copy(&mut content, &mut to)?;
-                io::Result::Ok((start_of(&mut to.reopen()?)?, to))
-            };
-            let (unpacked_start, to) =
-                unpack().map_err(|error| Error::Unpack(source.to_owned(), work_dir.to_owned(), error))?;
-            (start, copy) = (unpacked_start, Some(to));
+            let failed = |error| Error::Unpack(source.to_owned(), work_dir.to_owned(), error);
+            let mut unpacked = NamedTempFile::with_prefix_in("db.tmp.", work_dir).map_err(failed)?;
+            io::copy(&mut content, &mut unpacked).map_err(failed)?;
+            let mut reopened = unpacked.reopen().map_err(failed)?;
+            start = start_of(&mut reopened).map_err(failed)?;
+            copy = Some(unpacked);
         }
-        let has =
-            |at: usize, signature: &[u8]| start.get(at..).is_some_and(|rest| rest.starts_with(signature));
-        if let Some((_, _, format, remedy)) = FORMATS.iter().find(|(at, signature, ..)| has(*at, signature)) {
-            return Err(Error::Packed {
-                path: source.to_owned(),
-                format,
-                remedy,
-            });
-        }
-        // A snapshot that was piped through `ssh` or `kubectl exec` can begin with a banner or a log line.
-        if let Some(offset @ 1..) = start.windows(META_START_BYTES).position(bbolt::is_meta_page) {
-            return Err(Error::Preamble(source.to_owned(), offset));
-        }
+        check_format(source, &start)?;
         let path = copy.as_ref().map_or(source, NamedTempFile::path).to_owned();
         Ok(SnapshotFile {
             opened: version(&path),
@@ -124,9 +121,30 @@ impl SnapshotFile {
     }
 }
 
+/// Refuses a file whose `start` shows that the snapshot is wrapped in something else.
+fn check_format(source: &Path, start: &[u8]) -> Result<(), Error> {
+    for (offset, signature, format, remedy) in FORMATS {
+        if start
+            .get(offset..)
+            .is_some_and(|rest| rest.starts_with(signature))
+        {
+            return Err(Error::Packed {
+                path: source.to_owned(),
+                format,
+                remedy,
+            });
+        }
+    }
+    // A snapshot that was piped through `ssh` or `kubectl exec` can begin with a banner or a log line.
+    if let Some(offset @ 1..) = start.windows(META_START_BYTES).position(bbolt::is_meta_page) {
+        return Err(Error::Preamble(source.to_owned(), offset));
+    }
+    Ok(())
+}
+
 fn start_of(file: &mut File) -> io::Result<Vec<u8>> {
     let mut start = Vec::new();
-    file.take(4096).read_to_end(&mut start)?;
+    file.take(START_BYTES).read_to_end(&mut start)?;
     Ok(start)
 }
 
@@ -153,7 +171,7 @@ pub fn copy_verified(
     }
     let has_digest = has_digest(size);
     if !has_digest && !skip_check {
-        let mut start = [0; 20];
+        let mut start = [0; META_START_BYTES];
         let is_data_file = from.read_exact(&mut start).is_ok() && bbolt::is_meta_page(&start);
         let missing = |why| Error::MissingHash(Box::new(why));
         return Err(match is_data_file {

@@ -99,36 +99,50 @@ impl<'a> Import<'a> {
         engine: &mut dyn Engine,
         confirm: &dyn Fn(&Description) -> Result<(), HostError>,
     ) -> Result<(Outcome, Option<PathBuf>), Error> {
-        let data = &self.data;
-        let host = self.host;
         let mut old_data = None;
-        let check_source = || {
-            self.source
-                .as_ref()
-                .map_or(Ok(()), |source| source.check_unchanged(data, host))
-        };
         let mut last_check = |engine: &mut dyn Engine| {
-            let Some((old, replace)) = &self.replaced else {
-                return check_source();
-            };
-            let millis = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-            let default = PathBuf::from(format!("journal-{:x}-{millis}.db", old.cluster_id));
-            let replacement = Replacement {
-                data,
-                may_discard: replace.may_discard,
-                save_to: std::path::absolute(replace.save_to.as_ref().unwrap_or(&default))?,
-            };
-            let mut confirm = || {
-                confirm(old)?;
-                check_source()
-            };
-            if replacement.secure(engine, &mut confirm, host)? {
-                let path = old_data.insert(replacement.save_to);
-                host.note(&format!("Saved the old journal's data to {}.", path.display()));
-            }
+            old_data = self.last_check(engine, confirm)?;
             Ok(())
         };
-        let outcome = import::import(engine, data, self.replaced(), &mut last_check, host)?;
+        let outcome = import::import(engine, &self.data, self.replaced(), &mut last_check, self.host)?;
         Ok((outcome, old_data))
+    }
+
+    /// Runs between the upload and the founding. Returns the file with the old journal's data, if it has saved one.
+    fn last_check(
+        &self,
+        engine: &mut dyn Engine,
+        confirm: &dyn Fn(&Description) -> Result<(), HostError>,
+    ) -> Result<Option<PathBuf>, Error> {
+        let Some((old, replace)) = &self.replaced else {
+            self.check_source()?;
+            return Ok(None);
+        };
+        let millis = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+        let default = PathBuf::from(format!("journal-{:x}-{millis}.db", old.cluster_id));
+        let replacement = Replacement {
+            data: &self.data,
+            may_discard: replace.may_discard,
+            save_to: std::path::absolute(replace.save_to.as_ref().unwrap_or(&default))?,
+        };
+        let mut confirm = || {
+            confirm(old)?;
+            self.check_source()
+        };
+        let is_saved = replacement.secure(engine, &mut confirm, self.host)?;
+        if !is_saved {
+            return Ok(None);
+        }
+        let path = replacement.save_to;
+        self.host
+            .note(&format!("Saved the old journal's data to {}.", path.display()));
+        Ok(Some(path))
+    }
+
+    fn check_source(&self) -> Result<(), Error> {
+        match &self.source {
+            Some(source) => source.check_unchanged(&self.data, self.host),
+            None => Ok(()),
+        }
     }
 }

@@ -57,6 +57,12 @@ pub(crate) struct Losses {
     pub(crate) warnings: Vec<String>,
 }
 
+impl Losses {
+    fn is_empty(&self) -> bool {
+        self.in_journal.is_none() && self.on_member.is_none() && self.warnings.is_empty()
+    }
+}
+
 /// What the operator has asked for.
 pub(crate) struct Replacement<'a> {
     pub(crate) data: &'a FirstSnapshot,
@@ -76,46 +82,10 @@ impl Replacement<'_> {
         host: &dyn Host,
     ) -> Result<bool, Error> {
         let journal = engine.describe()?;
-        let saves = self.save_to.as_os_str() != NOWHERE;
-        let old = match export::export(engine, false, host) {
-            Ok(old) => Some(old),
-            // A damaged journal is repaired from a member that has reached its end.
-            Err(failure) if !saves || self.ends_like(&journal) => {
-                host.note(&format!(
-                    "Warning: the journal's data can't be compared or saved: {failure}."
-                ));
-                None
-            }
-            Err(failure) => {
-                return Err(Error::OldDataUnreadable {
-                    why: failure.into(),
-                    journal: journal.last.index,
-                    import: self.data.index,
-                });
-            }
-        };
+        let old = self.read_old_data(engine, &journal, host)?;
         let now = engine.describe()?;
         let losses = self.losses(&now, old.as_ref())?;
-        let certain: Vec<&str> = losses
-            .in_journal
-            .iter()
-            .chain(&losses.on_member)
-            .map(String::as_str)
-            .collect();
-        if !certain.is_empty() {
-            let writes = certain.join(", and ");
-            // Going back to a backup is meant to discard writes, but a rescue is meant to keep them.
-            if export::lost_writes(&now).is_some() && !self.may_discard {
-                return Err(Error::WouldDiscard {
-                    writes,
-                    on_member: losses.on_member.is_some(),
-                });
-            }
-            host.note(&format!("Warning: this import would discard {writes}."));
-        }
-        for warning in &losses.warnings {
-            host.note(&format!("Warning: {warning}."));
-        }
+        self.announce(&losses, &now, host)?;
         confirm()?;
         // Somebody else may have replaced the journal while we were asking, and we must not seal theirs.
         let now = export::describe(engine, journal.cluster_id).map_err(|error| match error {
@@ -123,14 +93,14 @@ impl Replacement<'_> {
             error => error,
         })?;
         let is_in_use = now.last != journal.last || (now.halt.is_none() && !now.members.is_empty());
-        let Some(mut old) = old.filter(|_| saves) else {
+        let Some(mut old) = old.filter(|_| self.saves()) else {
             return Ok(false);
         };
         let not_saved = |error: Error| Error::OldDataNotSaved(error.into());
         let mut output = match host.create_file(&self.save_to) {
             Ok(output) => output,
             // A read-only working directory shouldn't hold up an import that has everything.
-            Err(failure) if !is_in_use && certain.is_empty() && losses.warnings.is_empty() => {
+            Err(failure) if !is_in_use && losses.is_empty() => {
                 host.note(&format!(
                     "Warning: the journal's old data is not saved: {failure}."
                 ));
@@ -144,11 +114,65 @@ impl Replacement<'_> {
             drop(old);
             old = export::export(engine, true, host)?;
         }
-        let saved = old.scratch.save(&mut *output).and_then(|_| Ok(output.finish()?));
-        saved.map_err(not_saved)?;
+        old.scratch.save(&mut *output).map_err(not_saved)?;
+        output.finish().map_err(|error| not_saved(error.into()))?;
         Ok(true)
     }
 
+    fn saves(&self) -> bool {
+        self.save_to.as_os_str() != NOWHERE
+    }
+
+    /// Rebuilds the journal's data. Returns `None` if that fails, and we can do without it.
+    fn read_old_data(
+        &self,
+        engine: &mut dyn Engine,
+        journal: &Description,
+        host: &dyn Host,
+    ) -> Result<Option<Exported>, Error> {
+        match export::export(engine, false, host) {
+            Ok(old) => Ok(Some(old)),
+            // A damaged journal is repaired from a member that has reached its end.
+            Err(failure) if !self.saves() || self.ends_like(journal) => {
+                host.note(&format!(
+                    "Warning: the journal's data can't be compared or saved: {failure}."
+                ));
+                Ok(None)
+            }
+            Err(failure) => Err(Error::OldDataUnreadable {
+                why: failure.into(),
+                journal: journal.last.index,
+                import: self.data.index,
+            }),
+        }
+    }
+
+    /// Names the losses, or refuses if they need `--discard-writes`.
+    fn announce(&self, losses: &Losses, journal: &Description, host: &dyn Host) -> Result<(), Error> {
+        let certain: Vec<&str> = losses
+            .in_journal
+            .iter()
+            .chain(&losses.on_member)
+            .map(String::as_str)
+            .collect();
+        if !certain.is_empty() {
+            let writes = certain.join(", and ");
+            // Going back to a backup is meant to discard writes, but a rescue is meant to keep them.
+            if export::lost_writes(journal).is_some() && !self.may_discard {
+                return Err(Error::WouldDiscard {
+                    writes,
+                    on_member: losses.on_member.is_some(),
+                });
+            }
+            host.note(&format!("Warning: this import would discard {writes}."));
+        }
+        for warning in &losses.warnings {
+            host.note(&format!("Warning: {warning}."));
+        }
+        Ok(())
+    }
+
+    /// Whether the import ends with the same entry as a journal that has lost nothing.
     fn ends_like(&self, journal: &Description) -> bool {
         export::lost_writes(journal).is_none()
             && (self.data.index, self.data.term) == (journal.last.index, journal.last.term)
@@ -222,16 +246,24 @@ impl Replacement<'_> {
     fn check_members(&self, journal: &Description, found: Option<Comparison>, losses: &mut Losses) {
         let (name, index) = match (Halt::member_with_most_data(&journal.members), journal.halt) {
             (Some(member), _) => (member.profile.name.as_str(), member.applied),
-            (None, Some(Halt::LostRows { member, .. })) => ("the member that halted it", member.1),
+            (
+                None,
+                Some(Halt::LostRows {
+                    member: (_, index), ..
+                }),
+            ) => ("the member that halted it", index),
             (None, _) => return,
         };
         let adds_writes = matches!(found, Some(Comparison::Lacks { .. } | Comparison::Differs));
         let is_beyond_journal = adds_writes || index > journal.last.index;
         // Lease renewals take rows but no entries. If nothing else was lost, even the right file adds nothing.
-        let may_be_renewals = matches!(
-            journal.halt,
-            Some(Halt::LostRows { member, journal }) if member.0 > journal.0 && journal.1 == index
-        );
+        let may_be_renewals = match journal.halt {
+            Some(Halt::LostRows {
+                member: (member_row, _),
+                journal: (last_row, last_index),
+            }) => member_row > last_row && last_index == index,
+            _ => false,
+        };
         let is_lacking = match self.data.index.cmp(&index) {
             Ordering::Less => true,
             Ordering::Equal => found == Some(Comparison::Included) && !is_beyond_journal && !may_be_renewals,

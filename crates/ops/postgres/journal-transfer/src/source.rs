@@ -11,6 +11,7 @@ use client::Client;
 use prost::Message;
 use recovery::snapshot::DIGEST_BYTES;
 use tokio::runtime::Runtime;
+use types::Revision;
 
 use crate::data::{FirstSnapshot, Scratch};
 use crate::error::{Error, HostError};
@@ -70,7 +71,13 @@ impl<'a> Member<'a> {
 pub(crate) struct Source<'a> {
     cluster: Cluster<'a>,
     /// The state of authentication just before the snapshot.
-    auth: (bool, u64),
+    auth: Auth,
+}
+
+#[derive(PartialEq, Eq)]
+struct Auth {
+    is_enabled: bool,
+    revision: u64,
 }
 
 impl<'a> Source<'a> {
@@ -97,44 +104,11 @@ impl<'a> Source<'a> {
     pub(crate) fn check_unchanged(&self, data: &FirstSnapshot, host: &dyn Host) -> Result<(), Error> {
         let member = Member::connect(self.cluster)?;
         check_renewals(&member, data)?;
-        let revision = header(&member)?.revision;
+        let revision = Revision(header(&member)?.revision);
         let listed: pb::LeaseLeasesResponse = member.call("Lease/LeaseLeases", &pb::LeaseLeasesRequest {})?;
         let leases: BTreeSet<i64> = listed.leases.iter().map(|lease| lease.id).collect();
         let imported: BTreeSet<i64> = data.leases.iter().map(|(id, _)| id.0).collect();
-        let mut next = data.source_revision.0 + 1;
-        if next <= revision {
-            let mut stream =
-                member.wait(async { member.client.stream("/etcdserverpb.Watch/Watch", &[]).await })?;
-            let create = pb::WatchCreateRequest {
-                key: vec![0].into(),
-                range_end: vec![0].into(),
-                start_revision: next,
-                prev_kv: true,
-                ..Default::default()
-            };
-            stream.send(&pb::WatchRequest {
-                request_union: Some(pb::watch_request::RequestUnion::CreateRequest(create)),
-            })?;
-            while next <= revision {
-                let answer = member
-                    .wait(stream.next())?
-                    .map(pb::WatchResponse::decode)
-                    .transpose()?;
-                let answer = answer
-                    .filter(|answer| !answer.canceled)
-                    .ok_or_else(|| changed("its keys have changed"))?;
-                for event in &answer.events {
-                    let pair = event.kv.clone().unwrap_or_default();
-                    if !is_expiry(event, &leases) {
-                        return Err(changed(&format!(
-                            "the key {} has changed",
-                            gocompat::quote(&pair.key)
-                        )));
-                    }
-                    next = pair.mod_revision.saturating_add(1);
-                }
-            }
-        }
+        check_only_expiries(&member, data.source_revision + 1, revision, &leases)?;
         if !leases.is_subset(&imported) {
             return Err(changed("it has granted a lease"));
         }
@@ -150,6 +124,46 @@ impl<'a> Source<'a> {
         }
         Ok(())
     }
+}
+
+/// Fails if the revisions `first..=last` have any change besides the expiry of a lease. `leases` are those that still live.
+fn check_only_expiries(
+    member: &Member<'_>,
+    first: Revision,
+    last: Revision,
+    leases: &BTreeSet<i64>,
+) -> Result<(), Error> {
+    if first > last {
+        return Ok(());
+    }
+    let mut stream = member.wait(async { member.client.stream("/etcdserverpb.Watch/Watch", &[]).await })?;
+    let all_keys = pb::WatchCreateRequest {
+        key: vec![0].into(),
+        range_end: vec![0].into(),
+        start_revision: first.0,
+        prev_kv: true,
+        ..Default::default()
+    };
+    stream.send(&pb::WatchRequest {
+        request_union: Some(pb::watch_request::RequestUnion::CreateRequest(all_keys)),
+    })?;
+    let mut next = first;
+    while next <= last {
+        let message = member.wait(stream.next())?;
+        let events = match message.map(pb::WatchResponse::decode).transpose()? {
+            Some(response) if !response.canceled => response.events,
+            _ => return Err(changed("its keys have changed")),
+        };
+        for event in &events {
+            let pair = event.kv.clone().unwrap_or_default();
+            if !is_expiry(event, leases) {
+                let key = gocompat::quote(&pair.key);
+                return Err(changed(&format!("the key {key} has changed")));
+            }
+            next = Revision(pair.mod_revision).saturating_add(1);
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a client renews one of the shortest leases. The holder of a lock may do nothing else that we could notice.
@@ -210,7 +224,10 @@ fn header(member: &Member<'_>) -> Result<pb::ResponseHeader, Error> {
     Ok(response.header.unwrap_or_default())
 }
 
-fn auth(member: &Member<'_>) -> Result<(bool, u64), Error> {
+fn auth(member: &Member<'_>) -> Result<Auth, Error> {
     let response: pb::AuthStatusResponse = member.call("Auth/AuthStatus", &pb::AuthStatusRequest {})?;
-    Ok((response.enabled, response.auth_revision))
+    Ok(Auth {
+        is_enabled: response.enabled,
+        revision: response.auth_revision,
+    })
 }

@@ -15,33 +15,23 @@ pub(crate) fn check(settings: &Settings, host: &str, chain: &[CertificateDer<'_>
     let der = chain.first().ok_or("it has shown no certificate")?;
     let roots = CertificateDer::pem_file_iter(&settings.tls.trusted_ca_file);
     let roots = Vec::from_iter(roots.into_iter().flatten().flatten());
-    let known = chain
-        .iter()
-        .chain(&roots)
-        .map(|der| X509Certificate::from_der(der).map(|(_, parsed)| parsed));
-    let known: Vec<_> = known
-        .collect::<Result<_, _>>()
-        .map_err(|error| error.to_string())?;
-    if let Ok(Some(usage)) = known[0].key_usage()
-        && !(usage.value.digital_signature() || usage.value.key_encipherment() || usage.value.key_agreement())
-    {
+    let mut known = Vec::new();
+    for encoded in chain.iter().chain(&roots) {
+        let (_, parsed) = X509Certificate::from_der(encoded).map_err(|error| error.to_string())?;
+        known.push(parsed);
+    }
+    let server = known.first().expect("the chain isn't empty");
+    if !is_for_tls(server) {
         return Err("its certificate isn't meant for TLS".to_owned());
     }
     // Nothing applies an authority's name constraints to the common name, and we don't know those of public authorities.
     let is_unconstrained =
         !roots.is_empty() && known.iter().all(|it| matches!(it.name_constraints(), Ok(None)));
-    let common_name = known[0]
-        .subject()
-        .iter_common_name()
-        .next()
-        .and_then(|name| name.as_str().ok());
-    if settings.verifies_host
-        && !names_host(
-            &tls::Names::of(der),
-            common_name.filter(|_| is_unconstrained),
-            host,
-        )
-    {
+    let common_name = match server.subject().iter_common_name().next() {
+        Some(name) if is_unconstrained => name.as_str().ok(),
+        _ => None,
+    };
+    if settings.verifies_host && !names_host(&tls::Names::of(der), common_name, host) {
         return Err("its certificate is for another host".to_owned());
     }
     let Some(path) = &settings.revocation_file else {
@@ -52,6 +42,13 @@ pub(crate) fn check(settings: &Settings, host: &str, chain: &[CertificateDer<'_>
         .map_err(|error| format!("{path}: {error}"))
 }
 
+fn is_for_tls(certificate: &X509Certificate<'_>) -> bool {
+    let Ok(Some(usage)) = certificate.key_usage() else {
+        return true;
+    };
+    usage.value.digital_signature() || usage.value.key_encipherment() || usage.value.key_agreement()
+}
+
 /// The common name counts unless there is an alternative name of the host's kind.
 fn names_host(names: &tls::Names, common_name: Option<&str>, host: &str) -> bool {
     let matches = |name: &str| match (name.strip_prefix("*."), host.split_once('.')) {
@@ -59,7 +56,10 @@ fn names_host(names: &tls::Names, common_name: Option<&str>, host: &str) -> bool
         _ => name.eq_ignore_ascii_case(host),
     };
     let address = host.parse().ok();
-    let uses_common_name = address.map_or(names.dns.is_empty(), |_| names.ips.is_empty());
+    let uses_common_name = match address {
+        Some(_) => names.ips.is_empty(),
+        None => names.dns.is_empty(),
+    };
     address.is_some_and(|address| names.ips.contains(&address))
         || names.dns.iter().any(|name| matches(name))
         || uses_common_name && common_name.is_some_and(matches)
@@ -68,6 +68,7 @@ fn names_host(names: &tls::Names, common_name: Option<&str>, host: &str) -> bool
 /// Every issuer, up to the root, needs a current revocation list that doesn't have the certificate below it. `known` begins
 /// with the server's certificate. Signatures aren't checked, because the file is as trusted as the root certificates are.
 fn check_revocations(file: &[u8], known: &[X509Certificate<'_>]) -> Result<(), String> {
+    // The file is either PEM with any number of lists, or a single list in DER.
     let sections = Vec::from_iter(CertificateRevocationListDer::pem_slice_iter(file).flatten());
     let encoded = sections.iter().map(|der| &der[..]).chain([file]);
     let lists =

@@ -15,7 +15,13 @@ const OTHER_BYTES_MAX: usize = 1 << 20;
 /// What it costs to keep a message, besides its bytes.
 const MESSAGE_BYTES: usize = 1 << 10;
 
-const HEADER_BYTES: usize = 5;
+/// A message begins with one byte for its kind, and then its length, which counts itself.
+const HEADER_BYTES: usize = 1 + LENGTH_BYTES;
+const LENGTH_BYTES: usize = 4;
+/// The description of a column has this many bytes after its name, and its type is at this offset in them.
+const COLUMN_BYTES: usize = 18;
+const COLUMN_TYPE_OFFSET: usize = 6;
+
 const KEY_DATA: u8 = b'K';
 const PARAMETER: u8 = b'S';
 const ROW: u8 = b'D';
@@ -42,64 +48,95 @@ impl Meter {
     /// Fails as soon as a message announces too much.
     pub(crate) fn handle_read(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let missing = HEADER_BYTES.saturating_sub(self.message.len());
-            let part;
-            (part, bytes) = bytes.split_at(bytes.len().min(if missing > 0 { missing } else { self.left }));
-            if missing > 0 || matches!(self.message[0], KEY_DATA | COLUMNS) {
-                self.message.extend(part);
-            }
-            match self.message[..] {
-                _ if missing == 0 => self.left -= part.len(),
-                [kind, a, b, c, d] => self.begin(kind, u32::from_be_bytes([a, b, c, d]) as usize)?,
-                _ => continue,
-            }
-            if self.left == 0 {
+            let used = if self.has_header() {
+                self.read_body(bytes)
+            } else {
+                self.read_header(bytes)?
+            };
+            bytes = &bytes[used..];
+            if self.has_header() && self.left == 0 {
                 self.end()?;
             }
         }
         Ok(())
     }
 
-    fn begin(&mut self, kind: u8, length: usize) -> io::Result<()> {
-        self.left = length.saturating_sub(4);
-        self.response_bytes += length.min(RESPONSE_BYTES_MAX) + MESSAGE_BYTES;
-        self.parameter_bytes += if kind == PARAMETER {
-            length.min(RESPONSE_BYTES_MAX)
-        } else {
-            0
-        };
-        let other_bytes = self.parameter_bytes.max(if kind == ROW { 0 } else { length });
-        match self.response_bytes > RESPONSE_BYTES_MAX || other_bytes > OTHER_BYTES_MAX {
-            true => Err(io::Error::other(
-                "the response is larger than any that a journal sends",
-            )),
-            false => Ok(()),
+    fn has_header(&self) -> bool {
+        self.message.len() >= HEADER_BYTES
+    }
+
+    /// Returns how many of `bytes` belong to the header.
+    fn read_header(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let used = bytes.len().min(HEADER_BYTES - self.message.len());
+        self.message.extend(&bytes[..used]);
+        if let Some(&[kind, length @ ..]) = self.message.first_chunk::<HEADER_BYTES>() {
+            self.begin(kind, u32::from_be_bytes(length) as usize)?;
         }
+        Ok(used)
+    }
+
+    /// Returns how many of `bytes` belong to the body.
+    fn read_body(&mut self, bytes: &[u8]) -> usize {
+        let used = bytes.len().min(self.left);
+        if matches!(self.message[0], KEY_DATA | COLUMNS) {
+            self.message.extend(&bytes[..used]);
+        }
+        self.left -= used;
+        used
+    }
+
+    fn begin(&mut self, kind: u8, length: usize) -> io::Result<()> {
+        self.left = length.saturating_sub(LENGTH_BYTES);
+        let counted = length.min(RESPONSE_BYTES_MAX);
+        self.response_bytes += counted + MESSAGE_BYTES;
+        if kind == PARAMETER {
+            self.parameter_bytes += counted;
+        }
+        if self.response_bytes > RESPONSE_BYTES_MAX
+            || self.parameter_bytes > OTHER_BYTES_MAX
+            || (kind != ROW && length > OTHER_BYTES_MAX)
+        {
+            return Err(io::Error::other(
+                "the response is larger than any that a journal sends",
+            ));
+        }
+        Ok(())
     }
 
     fn end(&mut self) -> io::Result<()> {
-        match &std::mem::take(&mut self.message)[..] {
-            [KEY_DATA, _, _, _, _, a, b, c, d, ..] => self
-                .pid
-                .store(i32::from_be_bytes([*a, *b, *c, *d]), Ordering::Relaxed),
-            // The library would ask the server about any other type, and then about that type's parts, without a limit.
-            [COLUMNS, _, _, _, _, _, _, columns @ ..] if has_only_known_types(columns).is_none() => {
-                return Err(io::Error::other("the response has a type that no journal uses"));
-            }
-            _ => {}
+        debug_assert!(self.has_header());
+        let message = std::mem::take(&mut self.message);
+        let kind = message[0];
+        let body = &message[HEADER_BYTES..];
+        if kind == KEY_DATA
+            && let Some(pid) = body.first_chunk()
+        {
+            self.pid.store(i32::from_be_bytes(*pid), Ordering::Relaxed);
+        }
+        // The library would ask the server about any other type, and then about that type's parts, without a limit.
+        if kind == COLUMNS && !has_only_known_types(body) {
+            return Err(io::Error::other("the response has a type that no journal uses"));
         }
         Ok(())
     }
 }
 
-/// Each column has a name that ends with a zero, and then 18 bytes, of which the seventh to the tenth are its type.
-fn has_only_known_types(mut columns: &[u8]) -> Option<()> {
-    while let Some(end) = columns.iter().position(|byte| *byte == 0) {
-        let (fields, rest) = columns[end + 1..].split_first_chunk::<18>()?;
-        Type::from_oid(u32::from_be_bytes(*fields[6..].first_chunk()?))?;
+/// Examines a list of columns. It begins with their number, and each column begins with a name that ends with a zero.
+fn has_only_known_types(body: &[u8]) -> bool {
+    let mut columns = body.get(size_of::<u16>()..).unwrap_or_default();
+    while let Some(name_end) = columns.iter().position(|byte| *byte == 0) {
+        let Some((fields, rest)) = columns[name_end + 1..].split_first_chunk::<COLUMN_BYTES>() else {
+            return false;
+        };
+        let oid = fields[COLUMN_TYPE_OFFSET..]
+            .first_chunk()
+            .expect("the offset leaves room for a type");
+        if Type::from_oid(u32::from_be_bytes(*oid)).is_none() {
+            return false;
+        }
         columns = rest;
     }
-    Some(())
+    true
 }
 
 #[cfg(test)]

@@ -23,6 +23,9 @@ use crate::values::get;
 pub(crate) const COMMITS_ALONE: &str =
     "(current_setting('synchronous_standby_names') = '' OR current_setting('max_wal_senders') = '0')";
 
+/// A shorter password isn't masked in error messages, because it would match harmless words.
+const MASKED_PASSWORD_BYTES_MIN: usize = 6;
+
 /// Holds the row number of the latest notification.
 pub(crate) type Notifications = watch::Sender<u64>;
 
@@ -118,11 +121,11 @@ async fn log_in(
     notifications: Option<Notifications>,
 ) -> Result<Session, Failure> {
     let mut login = settings.login_for(host)?;
-    // A server that has asked for the password in clear text could quote it. A short one would match harmless words.
+    // A server that has asked for the password in clear text could quote it.
     let password = String::from_utf8_lossy(login.get_password().unwrap_or_default()).into_owned();
     let failed = |error| {
         let mut error = explain(&error, host, &settings.schema);
-        if password.len() >= 6 {
+        if password.len() >= MASKED_PASSWORD_BYTES_MIN {
             error.message = error.message.replace(&password, "********");
         }
         error
@@ -146,44 +149,21 @@ async fn log_in(
     let warning = Arc::new(Mutex::new(None));
     let tested = Arc::new(Notify::new());
     let test_channel = format!("mainstay_test_{:x}", RandomState::new().hash_one(()));
-    let first_warning = warning.clone();
-    let channel = settings.schema.clone();
-    let test = (test_channel.clone(), tested.clone());
+    let inbox = Inbox {
+        channel: settings.schema.clone(),
+        notifications,
+        warning: warning.clone(),
+        test_channel: test_channel.clone(),
+        tested: tested.clone(),
+    };
     // As a plain future, the connection would only log notices. This task records a warning before it passes on the end
     // of the statement that has caused it.
     let reader = Task(tokio::spawn(async move {
         while let Some(Ok(message)) = std::future::poll_fn(|context| connection.poll_message(context)).await {
-            match message {
-                AsyncMessage::Notice(notice)
-                    if notice.parsed_severity().is_none_or(|it| it == Severity::Warning) =>
-                {
-                    lock(&first_warning).get_or_insert_with(|| notice.message().to_owned());
-                }
-                // A pooler may pass on what was meant for another journal.
-                AsyncMessage::Notification(notification) if notification.channel() == channel => {
-                    if let (Some(latest), Ok(row)) = (&notifications, notification.payload().parse()) {
-                        latest.send_replace(row);
-                    }
-                }
-                AsyncMessage::Notification(notification) if notification.channel() == test.0 => {
-                    test.1.notify_one()
-                }
-                _ => {}
-            }
+            inbox.handle_message(message);
         }
     }));
-    // Some hosted services don't have the WAL functions, but they also have only one address.
-    let (timeline, has_standbys) = match settings.hosts.len() {
-        1 => ("''", "false"),
-        _ => (
-            "left(pg_walfile_name(pg_current_wal_lsn()), 8)",
-            "EXISTS (SELECT FROM pg_stat_replication)",
-        ),
-    };
-    let query = format!(
-        "SELECT CASE WHEN NOT pg_is_in_recovery() THEN {timeline} END AS timeline, {has_standbys} AS has_standbys,
-         {COMMITS_ALONE} AS alone, pg_postmaster_start_time() AS started, pg_backend_pid() AS pid"
-    );
+    let query = server_query(settings);
     let row = client.query_typed_one(&query, &[]).await.map_err(failed)?;
     let timeline = get::<Option<&str>>(&row, "timeline")?;
     let timeline = timeline.ok_or_else(|| unavailable(format!("{host} is a standby")))?;
@@ -209,4 +189,52 @@ async fn log_in(
         tested,
         _reader: reader,
     })
+}
+
+/// The query for the facts in a [`Server`]. Its timeline is null on a standby.
+fn server_query(settings: &Settings) -> String {
+    // Some hosted services don't have the WAL functions, but they also have only one address.
+    let (timeline, has_standbys) = match settings.hosts.len() {
+        1 => ("''", "false"),
+        _ => (
+            "left(pg_walfile_name(pg_current_wal_lsn()), 8)",
+            "EXISTS (SELECT FROM pg_stat_replication)",
+        ),
+    };
+    format!(
+        "SELECT CASE WHEN NOT pg_is_in_recovery() THEN {timeline} END AS timeline, {has_standbys} AS has_standbys,
+         {COMMITS_ALONE} AS alone, pg_postmaster_start_time() AS started, pg_backend_pid() AS pid"
+    )
+}
+
+/// Where the messages go that the server sends without being asked. See [`Session`] for the fields.
+struct Inbox {
+    /// The channel on which the journal announces new rows.
+    channel: String,
+    notifications: Option<Notifications>,
+    warning: Arc<Mutex<Option<String>>>,
+    test_channel: String,
+    tested: Arc<Notify>,
+}
+
+impl Inbox {
+    fn handle_message(&self, message: AsyncMessage) {
+        match message {
+            AsyncMessage::Notice(notice)
+                if notice.parsed_severity().is_none_or(|it| it == Severity::Warning) =>
+            {
+                lock(&self.warning).get_or_insert_with(|| notice.message().to_owned());
+            }
+            // A pooler may pass on what was meant for another journal.
+            AsyncMessage::Notification(notification) if notification.channel() == self.channel => {
+                if let (Some(latest), Ok(row)) = (&self.notifications, notification.payload().parse()) {
+                    latest.send_replace(row);
+                }
+            }
+            AsyncMessage::Notification(notification) if notification.channel() == self.test_channel => {
+                self.tested.notify_one()
+            }
+            _ => {}
+        }
+    }
 }

@@ -19,8 +19,8 @@ pub(crate) use unfinished::Unfinished;
 
 use crate::error::Error;
 use crate::exchange::RESTORE_STAGING;
-use crate::new_cluster;
 use crate::snapshot::copy_verified;
+use crate::{new_cluster, owner};
 
 /// What to restore, and for which member. The fields are named after the flags.
 #[derive(Clone, Debug)]
@@ -75,7 +75,10 @@ impl Plan {
     pub fn new(options: Options) -> Result<Plan, Error> {
         let (membership, own_id) = initial_members(&options).map_err(Error::InitialCluster)?;
         let cluster_id = ClusterId(state_machine::cluster_id(membership.members.keys().copied()));
-        let data_dir = (options.data_dir.clone()).unwrap_or_else(|| format!("{}.etcd", options.name).into());
+        let data_dir = match &options.data_dir {
+            Some(dir) => dir.clone(),
+            None => PathBuf::from(format!("{}.etcd", options.name)),
+        };
         if data_dir.exists()
             && !Unfinished::is_in(&data_dir)
             && let Some(reason) = unusable(&data_dir)
@@ -101,9 +104,8 @@ impl Plan {
             options,
         };
         // Creating a WAL empties its directory.
-        if plan
-            .wal_in_member()
-            .is_some_and(|path| Path::new("snap").starts_with(&path) || path.iter().any(|part| part == ".."))
+        if let Some(path) = plan.wal_in_member()
+            && (Path::new("snap").starts_with(&path) || path.iter().any(|part| part == ".."))
         {
             return Err(Error::WalDirShared);
         }
@@ -116,13 +118,17 @@ impl Plan {
         let had_dir = self.data_dir.exists();
         let is_repeated = Unfinished::is_in(&self.data_dir);
         let member_dir = self.data_dir.join("member");
-        let new_dirs = [&member_dir, &self.wal_dir].map(|dir| crate::owner::first_missing(dir));
-        let model = disk::parent(new_dirs[0]);
+        let new_member_dir = owner::first_missing(&member_dir);
+        let new_wal_dir = owner::first_missing(&self.wal_dir);
+        // The new directories get the owner of this one.
+        let existing_parent = disk::parent(new_member_dir);
         let of_member = &Error::at(&member_dir);
         let unfinished = Unfinished::claim(&self.data_dir).map_err(of_member)?;
         self.remove_made(&unfinished);
-        let written =
-            (unfinished.prepare().map_err(of_member)).and_then(|()| self.write_member(&unfinished, on_event));
+        let written = unfinished
+            .prepare()
+            .map_err(of_member)
+            .and_then(|()| self.write_member(&unfinished, on_event));
         if written.is_err() {
             // Leave things as we found them. After a killed restore, that means that no server can start.
             self.remove_made(&unfinished);
@@ -136,8 +142,8 @@ impl Plan {
         }
         unfinished.finish().map_err(of_member)?;
         // Root in a container may not be allowed to give files away, and etcdutl doesn't even try.
-        for dir in std::collections::BTreeSet::from(new_dirs) {
-            let _ = crate::owner::copy_to_tree(&model, dir);
+        for dir in BTreeSet::from([new_member_dir, new_wal_dir]) {
+            let _ = owner::copy_to_tree(&existing_parent, dir);
         }
         Ok(())
     }
@@ -148,45 +154,12 @@ impl Plan {
         on_event: &mut dyn FnMut(Event<'_>),
     ) -> Result<(), Error> {
         let disk = &RealDisk::shared();
-        let options = &self.options;
         let snap_dir = unfinished.staged.join("snap");
         disk::create_dir_synced(&**disk, &snap_dir).map_err(Error::at(&snap_dir))?;
-        let db_path = snap_dir.join("db");
-        let mut progress = |done, total| on_event(Event::Copied(done, total));
-        copy_verified(
-            &options.snapshot,
-            &db_path,
-            options.skip_hash_check,
-            &mut progress,
-        )?;
-        let db = Db::open(disk, &db_path, bbolt::Options::default())
-            .map_err(|error| Error::DamagedSnapshot(options.snapshot.clone(), Box::new(error)))?;
-        if options.skip_hash_check
-            && db.snapshot().has_checksums()
-            && let Some(damage) = db.check().first().and(db.damage())
-        {
-            return Err(Error::WrongChecksum(options.snapshot.clone(), Box::new(damage)));
-        }
+        let db = self.copy_data_file(&snap_dir, on_event)?;
         // The other members may be restored from other snapshots.
         db.withdraw_confirmation();
-        on_event(Event::Trimming);
-        new_cluster::clear(&db, &[schema::MEMBERS, schema::MEMBERS_REMOVED])?;
-        let mut batch = Batch::new();
-        if options.bump_revision > 0 {
-            let latest = new_cluster::revision_of(&db.snapshot())?;
-            let bumped = new_cluster::bumped(latest, options.bump_revision)?;
-            new_cluster::raise_revision(&mut batch, bumped);
-            on_event(Event::Bumping(latest, bumped));
-        }
-        for member in self.membership.members.values() {
-            on_event(Event::Adding(member));
-        }
-        let membership = Membership {
-            version: new_cluster::version_for_snapshot_file(&db)?,
-            ..self.membership.clone()
-        };
-        new_cluster::put_members(&mut batch, &self.membership);
-        db.commit(&batch)?;
+        let membership = self.replace_members(&db, on_event)?;
         let inside = self.wal_in_member().map(|path| unfinished.staged.join(path));
         let staged = inside.clone().unwrap_or_else(|| self.staged_wal_dir());
         let of_wal = &Error::at(&self.wal_dir);
@@ -196,6 +169,51 @@ impl Plan {
             Some(_) => Ok(()),
             None => unfinished.publish_wal(&staged, &self.wal_dir).map_err(of_wal),
         }
+    }
+
+    /// Copies the snapshot into `snap_dir`, verifies it, and opens the copy.
+    fn copy_data_file(&self, snap_dir: &Path, on_event: &mut dyn FnMut(Event<'_>)) -> Result<Db, Error> {
+        let options = &self.options;
+        let db_path = snap_dir.join("db");
+        let mut progress = |done, total| on_event(Event::Copied(done, total));
+        copy_verified(
+            &options.snapshot,
+            &db_path,
+            options.skip_hash_check,
+            &mut progress,
+        )?;
+        let db = Db::open(&RealDisk::shared(), &db_path, bbolt::Options::default())
+            .map_err(|error| Error::DamagedSnapshot(options.snapshot.clone(), Box::new(error)))?;
+        if options.skip_hash_check
+            && db.snapshot().has_checksums()
+            && let Some(damage) = db.check().first().and(db.damage())
+        {
+            return Err(Error::WrongChecksum(options.snapshot.clone(), Box::new(damage)));
+        }
+        Ok(db)
+    }
+
+    /// Gives the data file the new cluster's members and revision, and returns the membership for its WAL.
+    fn replace_members(&self, db: &Db, on_event: &mut dyn FnMut(Event<'_>)) -> Result<Membership, Error> {
+        on_event(Event::Trimming);
+        new_cluster::clear(db, &[schema::MEMBERS, schema::MEMBERS_REMOVED])?;
+        let mut batch = Batch::new();
+        if self.options.bump_revision > 0 {
+            let latest = new_cluster::revision_of(&db.snapshot())?;
+            let bumped = new_cluster::bumped(latest, self.options.bump_revision)?;
+            new_cluster::raise_revision(&mut batch, bumped);
+            on_event(Event::Bumping(latest, bumped));
+        }
+        for member in self.membership.members.values() {
+            on_event(Event::Adding(member));
+        }
+        let membership = Membership {
+            version: new_cluster::version_for_snapshot_file(db)?,
+            ..self.membership.clone()
+        };
+        new_cluster::put_members(&mut batch, &self.membership);
+        db.commit(&batch)?;
+        Ok(membership)
     }
 
     /// Removes the files of a restore that has failed or was killed, and nothing else. Ignores errors.
@@ -227,11 +245,6 @@ impl Plan {
 
     /// The WAL directory relative to `member`, if it is in there, as it is by default.
     fn wal_in_member(&self) -> Option<PathBuf> {
-        let resolved = |path: &Path| {
-            let path = std::path::absolute(path).ok()?;
-            (path.ancestors())
-                .find_map(|above| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?)))
-        };
         let member = resolved(&self.data_dir)?.join("member");
         Some(resolved(&self.wal_dir)?.strip_prefix(member).ok()?.to_owned())
     }
@@ -249,46 +262,28 @@ impl Plan {
     }
 }
 
+/// Makes a path absolute, and follows the symbolic links in the part of it that exists.
+fn resolved(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    for ancestor in path.ancestors() {
+        if let Ok(existing) = ancestor.canonicalize()
+            && let Ok(rest) = path.strip_prefix(ancestor)
+        {
+            return Some(existing.join(rest));
+        }
+    }
+    None
+}
+
 /// Returns the members of the new cluster, and the ID of the one that is being restored.
 fn initial_members(options: &Options) -> Result<(Membership, MemberId), String> {
     let name = options.name.as_str();
-    let mut urls: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    for part in options.initial_cluster.split(',').filter(|part| !part.is_empty()) {
-        let Some((name, url)) = part.split_once('=') else {
-            return Err(format!("couldn't find \"=\" in {part:?} of --initial-cluster"));
-        };
-        api::url::parse_list(url).map_err(|error| error.to_string())?;
-        if urls.values().flatten().any(|known| known == url.trim()) {
-            let cluster = &options.initial_cluster;
-            return Err(format!("initial cluster {cluster} has duplicate url"));
-        }
-        urls.entry(name).or_default().push(url.trim().to_string());
-    }
-    let mut advertised: Vec<&str> = options
-        .initial_advertise_peer_urls
-        .split(',')
-        .map(str::trim)
-        .collect();
-    api::url::parse_all(advertised.iter().copied()).map_err(|error| error.to_string())?;
-    advertised.sort();
-    let Some(own) = urls.get_mut(name) else {
-        return Err(format!(
-            "couldn't find local name {name:?} in the initial cluster configuration"
-        ));
-    };
-    own.sort();
-    if *own != advertised && !resolve_to_same(own, &advertised) {
-        return Err(format!(
-            "--initial-cluster has {name}={} but missing from --initial-advertise-peer-urls={}",
-            own.join(","),
-            advertised.join(",")
-        ));
-    }
+    let urls = parse_initial_cluster(&options.initial_cluster)?;
+    check_advertised_urls(options, &urls)?;
     let token = &options.initial_cluster_token;
     let mut membership = Membership::default();
     let mut own_id = MemberId::NONE;
-    for (member_name, mut peer_urls) in urls {
-        peer_urls.sort();
+    for (member_name, peer_urls) in urls {
         let id = state_machine::member_id(&peer_urls, token, None);
         if member_name == name {
             own_id = id;
@@ -306,6 +301,50 @@ fn initial_members(options: &Options) -> Result<(Membership, MemberId), String> 
         }
     }
     Ok((membership, own_id))
+}
+
+/// Returns the sorted peer URLs of each member, by its name.
+fn parse_initial_cluster(cluster: &str) -> Result<BTreeMap<&str, Vec<String>>, String> {
+    let mut urls: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    for part in cluster.split(',').filter(|part| !part.is_empty()) {
+        let Some((name, url)) = part.split_once('=') else {
+            return Err(format!("couldn't find \"=\" in {part:?} of --initial-cluster"));
+        };
+        api::url::parse_list(url).map_err(|error| error.to_string())?;
+        if urls.values().flatten().any(|known| known == url.trim()) {
+            return Err(format!("initial cluster {cluster} has duplicate url"));
+        }
+        urls.entry(name).or_default().push(url.trim().to_string());
+    }
+    for peer_urls in urls.values_mut() {
+        peer_urls.sort();
+    }
+    Ok(urls)
+}
+
+/// Checks that `--initial-cluster` lists this member with the peer URLs that it advertises.
+fn check_advertised_urls(options: &Options, urls: &BTreeMap<&str, Vec<String>>) -> Result<(), String> {
+    let name = options.name.as_str();
+    let mut advertised: Vec<&str> = options
+        .initial_advertise_peer_urls
+        .split(',')
+        .map(str::trim)
+        .collect();
+    api::url::parse_all(advertised.iter().copied()).map_err(|error| error.to_string())?;
+    advertised.sort();
+    let Some(own) = urls.get(name) else {
+        return Err(format!(
+            "couldn't find local name {name:?} in the initial cluster configuration"
+        ));
+    };
+    if *own != advertised && !resolve_to_same(own, &advertised) {
+        return Err(format!(
+            "--initial-cluster has {name}={} but missing from --initial-advertise-peer-urls={}",
+            own.join(","),
+            advertised.join(",")
+        ));
+    }
+    Ok(())
 }
 
 /// Explains why a member can't be restored into `dir`, or returns `None` if it is empty. `lost+found` is ignored,

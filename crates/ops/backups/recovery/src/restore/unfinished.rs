@@ -32,11 +32,16 @@ pub(crate) struct Unfinished {
 /// If a restore into `data_dir` is running or was killed, returns what follows its notice.
 fn note(data_dir: &Path) -> Option<Vec<u8>> {
     let mut bytes = vec![0; CONTENT_BYTES_MAX];
-    match (RealDisk.open(&data_dir.join("member"), Open::Read)).and_then(|file| file.read_at(&mut bytes, 0)) {
+    let placeholder = RealDisk.open(&data_dir.join("member"), Open::Read);
+    match placeholder.and_then(|file| file.read_at(&mut bytes, 0)) {
+        // The notice hasn't been written yet.
         Ok(0) => Some(Vec::new()),
         Ok(len) => bytes[..len].strip_prefix(NOTICE).map(<[u8]>::to_vec),
-        Err(error) => (error.kind() == io::ErrorKind::NotFound && data_dir.join(RESTORE_STAGING).is_dir())
-            .then(Vec::new),
+        // `finish` has removed the placeholder, but hasn't renamed the directory yet.
+        Err(error) if error.kind() == io::ErrorKind::NotFound && data_dir.join(RESTORE_STAGING).is_dir() => {
+            Some(Vec::new())
+        }
+        Err(_) => None,
     }
 }
 
@@ -92,7 +97,11 @@ impl Unfinished {
         self.file
             .write_at(std::path::absolute(wal_dir)?.as_os_str().as_bytes(), end)?;
         self.file.sync_all()?;
-        (RealDisk.rename(staged, wal_dir)).inspect_err(|_| drop(self.file.set_len(end)))?;
+        if let Err(error) = RealDisk.rename(staged, wal_dir) {
+            // Whatever is at that path isn't ours.
+            let _ = self.file.set_len(end);
+            return Err(error);
+        }
         disk::sync_parent(&RealDisk, wal_dir)
     }
 

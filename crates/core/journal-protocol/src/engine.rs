@@ -1,7 +1,7 @@
 //! The blocking operations of an engine: everything except the requests of a running member.
 
 use bytes::Bytes;
-use types::{LogIndex, Lookup};
+use types::{ClusterId, LogIndex, Lookup};
 
 use crate::request::{Halt, MemberRow, Rows};
 use crate::row::{Hash, Position};
@@ -18,9 +18,9 @@ pub trait Engine {
     /// Checks that `position` is in the log, and finds the last row up to there that ends at entry `index`.
     fn locate(&mut self, position: &Position, index: LogIndex) -> Result<Located, Error>;
 
-    /// Whether `own` belongs to the same history as `snapshot`, even if their rows have been trimmed. The answer is
-    /// unknown unless the engine remembers both rows, and has the history of `snapshot`.
-    fn has_history(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error>;
+    /// Whether `own` belongs to the same log as `snapshot`, even if their rows have been trimmed. The answer is
+    /// unknown unless the engine remembers both rows, and has the log of `snapshot`.
+    fn shares_log(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error>;
 
     /// Reads up to [`crate::BATCH_BYTES_MAX`] of the rows after `position`, with a **synchronous** commit as in a confirm
     /// step, even if the journal is halted. Returns `None` if `position` isn't in the log.
@@ -55,9 +55,9 @@ pub trait Engine {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Description {
     /// The cluster ID.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The cluster IDs that `journal import --replace` has replaced. Only their caches may be discarded without asking.
-    pub replaced: Vec<u64>,
+    pub replaced: Vec<ClusterId>,
     /// The shortest TTL of a lease, in seconds. It affects the result of entries, so all members take it from here.
     pub min_ttl: i64,
     /// Why the journal is halted, if it is.
@@ -102,7 +102,7 @@ pub enum Located {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Founding {
     /// A new, random cluster ID.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// See [`Description::min_ttl`].
     pub min_ttl: i64,
     /// The data, at [`Position::first`]. It must list no members.

@@ -2,7 +2,7 @@
 
 use api::version::Version;
 use bytes::Bytes;
-use types::{LeaseId, LogIndex, MemberId, Revision, Term};
+use types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 
 use crate::row::{Hash, Position, Row};
 
@@ -19,7 +19,7 @@ pub enum Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     /// The cluster that the member belongs to.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The member. Each process has a new ID.
     pub member: MemberId,
     /// A fencing token. Each [`Resume`] raises it, and the engine refuses rounds with any other value.

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use sha2::{Digest, Sha256};
-use types::{LeaseId, LogIndex, Lookup, MemberId, Term};
+use types::{ClusterId, LeaseId, LogIndex, Lookup, MemberId, Term};
 use wal::{Entry, EntryKind};
 
 /// A SHA-256 hash.
@@ -85,9 +85,9 @@ pub struct Damage {
 
 impl Position {
     /// Row 0 of a new journal, whose first snapshot is at `index` and `term`. That row has no data.
-    pub fn first(cluster_id: u64, index: LogIndex, term: Term) -> Position {
+    pub fn first(cluster_id: ClusterId, index: LogIndex, term: Term) -> Position {
         Position {
-            chain: Sha256::digest(cluster_id.to_be_bytes()).into(),
+            chain: Sha256::digest(cluster_id.0.to_be_bytes()).into(),
             index,
             term,
             ..Position::default()
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn any_change_to_a_row_is_noticed() {
-        let start = Position::first(7, LogIndex(10), Term(1));
+        let start = Position::first(ClusterId(7), LogIndex(10), Term(1));
         let data = batch().encode();
         let end = start.after(&Batch::digest(&data), data.len(), 2, None);
         let row = |data: Vec<u8>| Row {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use types::{LeaseId, LogIndex, Lookup, MemberId};
+use types::{ClusterId, LeaseId, LogIndex, Lookup, MemberId};
 
 use crate::engine::{Description, Engine, Error, ErrorKind, Founding, Located, Snapshot};
 use crate::request::{
@@ -34,8 +34,8 @@ pub struct Tables {
 
 #[derive(Clone, Debug)]
 struct Cluster {
-    id: u64,
-    replaced: Vec<u64>,
+    id: ClusterId,
+    replaced: Vec<ClusterId>,
     min_ttl: i64,
     first_row: u64,
     /// The server for which the gate was last opened.
@@ -278,7 +278,7 @@ impl Engine for Tables {
             .map_or(Located::Trimmed, Located::At))
     }
 
-    fn has_history(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
+    fn shares_log(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
         let fingerprint = |row: u64| {
             let kept = self.log.get(&row).map(|row| row.position.fingerprint());
             kept.or(self.trimmed.get(row as usize).copied())

@@ -14,7 +14,7 @@ use disk::mem::MemDisk;
 use disk::{Disk, Open};
 use journal_protocol::{Engine, ErrorKind, Founding, Position, Request, Tables, Upload};
 use member::{Config, Error, FromJournal, Router, ToJournal, ToRaft};
-use types::{LeaseId, LogIndex, MemberId, Term};
+use types::{ClusterId, LeaseId, LogIndex, MemberId, Term};
 
 use crate::driver::requests::{grant, put};
 use crate::driver::{Driver, Queues, config, hash};
@@ -71,14 +71,14 @@ fn found(tables: &mut Tables, cluster_id: u64) {
     let mut upload = Upload::begin(
         tables,
         cluster_id,
-        Position::first(cluster_id, LogIndex(1), Term(1)),
+        Position::first(ClusterId(cluster_id), LogIndex(1), Term(1)),
     )
     .unwrap();
     for chunk in db.snapshot().stream().into_chunks() {
         upload.put(tables, &chunk.unwrap()).unwrap();
     }
     let founding = Founding {
-        cluster_id,
+        cluster_id: ClusterId(cluster_id),
         min_ttl: 2,
         snapshot: upload.snapshot(),
         replaces: true,

@@ -37,7 +37,7 @@ use journal_protocol::{
     Position, Profile, Report, Request, Response, Resume, Round, Row, retry_pause,
 };
 use mvcc::ViewSource;
-use types::{LeaseId, LogIndex, MemberId, Term};
+use types::{ClusterId, LeaseId, LogIndex, MemberId, Term};
 use wal::EntryKind;
 
 use crate::config::Config;
@@ -446,7 +446,7 @@ impl JournalStage {
 
     fn caller(&self) -> Caller {
         Caller {
-            cluster_id: self.earlier_journal.unwrap_or(self.shared.cluster_id),
+            cluster_id: ClusterId(self.earlier_journal.unwrap_or(self.shared.cluster_id)),
             member: self.shared.member_id,
             epoch: self.session.epoch(),
             // All our rows come after those of an earlier journal, so showing it our position halts it.

@@ -181,7 +181,7 @@ impl Loader {
         matches!(error, Error::Io { source, .. } if aside::lacks_room(source))
             && self.last_tried.is_some_and(|snapshot| {
                 confirmed.row <= snapshot.row
-                    && matches!(engine.has_history(confirmed, &snapshot), Ok(Lookup::Found(())))
+                    && matches!(engine.shares_log(confirmed, &snapshot), Ok(Lookup::Found(())))
             })
     }
 
@@ -248,8 +248,9 @@ pub(crate) fn load(
         let Some(loader) = &mut loader else {
             let journal = engine.describe().map_err(Error::Journal)?;
             let mut snapshots = journal.snapshots;
-            snapshots
-                .retain(|snapshot| journal.cluster_id == cluster_id && snapshot.position.row > confirmed.row);
+            snapshots.retain(|snapshot| {
+                journal.cluster_id.0 == cluster_id && snapshot.position.row > confirmed.row
+            });
             if snapshots
                 .iter()
                 .any(|later| later.position.index < confirmed.index)
@@ -277,7 +278,7 @@ pub(crate) fn load(
             }
             other => return other,
         };
-        let history = engine.has_history(&confirmed, &position).map_err(Error::Journal);
+        let history = engine.shares_log(&confirmed, &position).map_err(Error::Journal);
         let rows = &own.load().db;
         history
             .and_then(|history| {
@@ -330,7 +331,7 @@ fn keep_unless_included(
 }
 
 /// Says why a data file must be kept when a later snapshot replaces it, or returns `None` if the snapshot provably has
-/// its writes. `history` comes from [`Engine::has_history`], and decides wherever compaction has hidden them.
+/// its writes. `history` comes from [`Engine::shares_log`], and decides wherever compaction has hidden them.
 pub(crate) fn judge(comparison: &Comparison, history: &Lookup<()>) -> Option<Reason> {
     match (comparison, history) {
         (Comparison::Included, _) => None,

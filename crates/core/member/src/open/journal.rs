@@ -16,7 +16,7 @@ use disk::Disk;
 use gocompat::log::{Level, Log, LogLine};
 use journal_protocol::{Description, Engine, ID_BITS, Located, Position};
 use mvcc::schema;
-use types::{LogIndex, Lookup, MemberId};
+use types::{ClusterId, LogIndex, Lookup, MemberId};
 
 use super::{Identity, Loaded, Member, Startup, dirs, start_file};
 use crate::apply::{VersionWindow, defrag};
@@ -118,12 +118,12 @@ pub fn prepare(
     dirs::remove_leftovers(&**disk, config, log)?;
     wal::snapfile::release_db(&**disk, &config.snap_dir(), LogIndex(u64::MAX))?;
     let mut record = marker.read();
-    let mut found = match record.take_if(|record| journal.replaced.contains(&record.cluster_id)) {
+    let mut found = match record.take_if(|record| journal.replaced.contains(&ClusterId(record.cluster_id))) {
         Some(_) => Found::Replaced,
         None => Found::Unknown,
     };
     if let Some(record) = &record {
-        if record.cluster_id != journal.cluster_id {
+        if record.cluster_id != journal.cluster_id.0 {
             return Err(Error::Refused(format!(
                 "{} has the data of cluster {:x}, but the journal belongs to cluster {:x}. Check --journal and \
                  --journal-schema. If they are right, the database may have been restored, and this may be the only copy \
@@ -131,7 +131,7 @@ pub fn prepare(
                  In any case, move the directory away before you start this member again",
                 config.data_dir.display(),
                 record.cluster_id,
-                journal.cluster_id,
+                journal.cluster_id.0,
                 config.db_path().display()
             )));
         }
@@ -181,7 +181,7 @@ pub fn prepare(
                 .and_then(|()| disk::sync_parent(&**disk, &path));
             renamed.map_err(|error| Error::io(&path, error))?;
             let record = Record {
-                cluster_id: journal.cluster_id,
+                cluster_id: journal.cluster_id.0,
                 member: predecessor.unwrap_or(MemberId::NONE),
                 position: recorded,
             };
@@ -288,7 +288,7 @@ fn reason_to_keep(
         (Ok(Comparison::Included), _) => None,
         (Ok(_), Found::Replaced) => Some(Reason::ReplacedJournal),
         (Ok(comparison), Found::Trimmed { confirmed, index }) => {
-            let history = match engine.has_history(&confirmed, position).map_err(Error::Journal)? {
+            let history = match engine.shares_log(&confirmed, position).map_err(Error::Journal)? {
                 // The file can be ahead of the recorded position, if writing that has failed.
                 Lookup::Found(()) if index > confirmed.index.min(position.index) => {
                     return Ok(Some(Reason::Unverified));
@@ -364,7 +364,7 @@ fn assemble(
     start_file::check(&db, config)?;
     crate::side_files::index_checkpoints::refuse_damaged(&**disk, config, &db)?;
     defrag::at_start(config, &db, log)?;
-    let cluster_id = cache.journal.cluster_id;
+    let cluster_id = cache.journal.cluster_id.0;
     let position = cache.position;
     let member_id = new_member_id(&cache.journal, startup.seed);
     let journal = State::default();
@@ -408,7 +408,7 @@ fn assemble(
         position: recorded,
     };
     (cache.marker.write(&record)).map_err(|error| Error::io(&cache.marker.path, error))?;
-    let replaced = &cache.journal.replaced;
+    let replaced = Vec::from_iter(cache.journal.replaced.iter().map(|id| id.0));
     let start = Start {
         position,
         is_lost: cache.origin == Origin::Lost,
@@ -425,14 +425,14 @@ fn assemble(
         views,
         startup.now,
     );
-    let history = super::History {
+    let earlier = super::AppliedEarlier {
         window: VersionWindow::default(),
         snapshot_index: applied,
         is_restored: false,
         applied_bytes: 0,
     };
     let stages = (ConsensusStage::Journal(Box::new(stage)), LogStage(None));
-    let mut member = loaded.into_member(disk, stages, history, startup);
+    let mut member = loaded.into_member(disk, stages, earlier, startup);
     member.backend.marker = Some(cache.marker.clone());
     Ok(member)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use api::error::{COMPACTED, Status};
 use gocompat::of_system;
 use journal_protocol::ErrorKind;
-use types::LogIndex;
+use types::{ClusterId, LogIndex};
 
 /// An error of a callback, which we hand back as it is.
 pub type HostError = Box<dyn std::error::Error>;
@@ -57,14 +57,14 @@ pub enum Error {
 
     // The journal that is already there.
     #[error("this schema already holds the journal of cluster {0:x}")]
-    Occupied(u64),
+    Occupied(ClusterId),
     #[error(
         "another command or member has stored a snapshot in this schema in the meantime, so nothing was changed"
     )]
     Overtaken,
-    /// The last step of an import has failed, or only its response was lost. The number is the new cluster ID.
+    /// The last step of an import has failed, or only its response was lost. The ID is the new cluster's.
     #[error("cannot tell whether the journal of cluster {1:x} was created: {0}")]
-    Unconfirmed(journal_protocol::Error, u64),
+    Unconfirmed(journal_protocol::Error, ClusterId),
     /// A rescue lacks these writes. `on_member` is set if a member has some of them.
     #[error("this import would discard {writes}. Nothing was changed")]
     WouldDiscard { writes: String, on_member: bool },

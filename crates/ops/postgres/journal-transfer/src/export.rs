@@ -5,7 +5,7 @@ use std::io::Write;
 use backup::{Replayer, Rules};
 use journal_protocol::{Description, Download, Engine, ErrorKind, Halt, Position};
 use recovery::new_cluster;
-use types::Revision;
+use types::{ClusterId, Revision};
 
 use crate::data::Scratch;
 use crate::error::Error;
@@ -19,7 +19,7 @@ pub struct Exported {
     /// The data.
     pub scratch: Scratch,
     /// The journal's cluster ID.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The revision of the data.
     pub revision: Revision,
 }
@@ -81,7 +81,7 @@ fn seal(engine: &mut dyn Engine, replay: &mut Replay, host: &dyn Host) -> Result
     Ok(has_caught_up && journal.halt.is_some() && journal.last == replay.position)
 }
 
-pub(crate) fn describe(engine: &mut dyn Engine, cluster_id: u64) -> Result<Description, Error> {
+pub(crate) fn describe(engine: &mut dyn Engine, cluster_id: ClusterId) -> Result<Description, Error> {
     let journal = engine.describe()?;
     match journal.cluster_id == cluster_id {
         true => Ok(journal),
@@ -105,7 +105,7 @@ pub fn lost_writes(journal: &Description) -> Option<String> {
 
 /// A data file that follows the journal.
 struct Replay {
-    cluster_id: u64,
+    cluster_id: ClusterId,
     scratch: Scratch,
     replayer: Replayer,
     position: Position,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use backup::Rules;
 use journal_protocol::{Description, Download, Engine, ErrorKind, Founding, Position, Snapshot, Upload};
 use sha2::{Digest, Sha256};
-use types::Revision;
+use types::{ClusterId, Revision};
 
 use crate::data::{FirstSnapshot, Scratch};
 use crate::error::Error;
@@ -20,7 +20,7 @@ const CREATE_ATTEMPTS: u64 = 10;
 #[derive(Debug, PartialEq, Eq)]
 pub struct Outcome {
     /// Its cluster ID.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// False if it was there before.
     pub is_new: bool,
 }
@@ -124,8 +124,11 @@ fn keep(engine: &mut dyn Engine, journal: &Description) -> Result<Outcome, Error
 }
 
 /// Chooses the new cluster ID, and cancels any other upload in favour of ours.
-fn begin(engine: &mut dyn Engine, data: &FirstSnapshot) -> Result<(u64, Upload), journal_protocol::Error> {
-    let cluster_id = fastrand::u64(1..);
+fn begin(
+    engine: &mut dyn Engine,
+    data: &FirstSnapshot,
+) -> Result<(ClusterId, Upload), journal_protocol::Error> {
+    let cluster_id = ClusterId(fastrand::u64(1..));
     let position = Position::first(cluster_id, data.index, data.term);
     Ok((cluster_id, Upload::begin(engine, fastrand::u64(1..), position)?))
 }
@@ -134,9 +137,9 @@ fn begin(engine: &mut dyn Engine, data: &FirstSnapshot) -> Result<(u64, Upload),
 fn stage(
     engine: &mut dyn Engine,
     data: &FirstSnapshot,
-    cluster_id: u64,
+    cluster_id: ClusterId,
     mut upload: Upload,
-    expected: Option<u64>,
+    expected: Option<ClusterId>,
     host: &dyn Host,
 ) -> Result<Founding, Error> {
     // Anyone who founds a journal after this check has cancelled our upload, so we can't replace theirs by accident.

@@ -65,7 +65,7 @@ macro_rules! hooked {
 hooked! {
     describe() -> Description;
     locate(position: &Position, index: LogIndex) -> Located;
-    has_history(own: &Position, snapshot: &Position) -> Lookup<()>;
+    shares_log(own: &Position, snapshot: &Position) -> Lookup<()>;
     rows(position: &Position) -> Option<Rows>;
     begin_upload(id: u64) -> ();
     put_chunk(id: u64, number: u32, data: &[u8]) -> bool;

@@ -76,7 +76,7 @@ impl Engine for Postgres {
         match self.0 {}
     }
 
-    fn has_history(&mut self, _: &Position, _: &Position) -> Result<Lookup<()>, Error> {
+    fn shares_log(&mut self, _: &Position, _: &Position) -> Result<Lookup<()>, Error> {
         match self.0 {}
     }
 

@@ -82,7 +82,7 @@ async fn next_event(
 
 fn caller(caller: &Caller) -> [Argument<'_>; 5] {
     [
-        number(caller.cluster_id),
+        number(caller.cluster_id.0),
         number(caller.member.0),
         number(caller.epoch),
         number(caller.position.row),

@@ -9,7 +9,7 @@ use journal_protocol::{
 use tokio::runtime::Runtime;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
-use types::{LogIndex, Lookup};
+use types::{ClusterId, LogIndex, Lookup};
 
 use crate::connection::{Call, Commit, Connection, check_format};
 use crate::errors::{NOT_INSTALLED, code_of, explain, unavailable, unexpected};
@@ -202,10 +202,10 @@ impl Engine for Postgres {
             .into_iter()
             .map(values::snapshot);
         Ok(Description {
-            cluster_id: get::<i64>(&row, "id")? as u64,
+            cluster_id: ClusterId(get::<i64>(&row, "id")? as u64),
             replaced: get::<Vec<i64>>(&row, "replaced")?
                 .into_iter()
-                .map(|id| id as u64)
+                .map(|id| ClusterId(id as u64))
                 .collect(),
             min_ttl: get(&row, "min_ttl")?,
             halt: values::halt(&row)?,
@@ -228,7 +228,7 @@ impl Engine for Postgres {
         Ok(found.map_or(Located::Trimmed, Located::At))
     }
 
-    fn has_history(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
+    fn shares_log(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
         let schema = self.connection.settings.quoted_schema();
         let query = format!("SELECT {schema}.fingerprint($1) AS own WHERE {schema}.fingerprint($2) = $3");
         let expected = snapshot.fingerprint();
@@ -285,7 +285,7 @@ impl Engine for Postgres {
         let position = &founding.snapshot.position;
         let mut arguments = vec![
             self.needs_standby(),
-            number(founding.cluster_id),
+            number(founding.cluster_id.0),
             Argument::Number(Some(founding.min_ttl)),
             Argument::Flag(founding.replaces),
         ];

@@ -9,12 +9,13 @@ use journal::Postgres;
 use journal_protocol::{Engine, Error, ErrorKind};
 use local_postgres::{Cluster, Settings, Tls};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use types::ClusterId;
 
 use crate::support::{LONG, Member, assert_fails, create, eventually, settings, single, start};
 
 const SCRAM: &str = "host all all 127.0.0.1/32 scram-sha-256";
 
-fn describe(journal: &config::Journal) -> Result<u64, Error> {
+fn describe(journal: &config::Journal) -> Result<ClusterId, Error> {
     Ok(Postgres::new(journal)?.describe()?.cluster_id)
 }
 

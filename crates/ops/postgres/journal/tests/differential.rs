@@ -11,7 +11,7 @@ use journal_protocol::{
     Report, Request, Response, Resume, Round, Snapshot, Tables,
 };
 use local_postgres::Cluster;
-use types::{LeaseId, LogIndex, MemberId, Revision, Term};
+use types::{ClusterId, LeaseId, LogIndex, MemberId, Revision, Term};
 
 use crate::support::{LONG, Member, append, single, start};
 
@@ -24,9 +24,9 @@ struct Pair {
     tables: Tables,
     postgres: Postgres,
     member: Member,
-    cluster_id: u64,
+    cluster_id: ClusterId,
     /// The positions of the current journal, by row.
-    history: Vec<Position>,
+    positions: Vec<Position>,
     epochs: [u64; MEMBERS.len()],
     /// The words in all answers, which show what the run has covered.
     seen: BTreeSet<String>,
@@ -54,8 +54,8 @@ fn postgres_answers_as_the_reference_engine_does() {
             tables: Tables::default(),
             postgres: Postgres::new(&journal).unwrap(),
             member: Member::new(&journal, 0),
-            cluster_id: 0,
-            history: vec![Position::default()],
+            cluster_id: ClusterId(0),
+            positions: vec![Position::default()],
             epochs: [0; MEMBERS.len()],
             seen,
         };
@@ -83,13 +83,13 @@ impl Pair {
     fn step(&mut self) {
         let state = self.both(|engine| engine.describe());
         if let Some(state) = &state
-            && self.history.len() as u64 == state.last.row
+            && self.positions.len() as u64 == state.last.row
         {
-            self.history.push(state.last);
+            self.positions.push(state.last);
         }
         let (position, index) = (self.position(), self.position().index + self.rng.u64(0..2));
         let snapshot = self.position();
-        self.both(|engine| engine.has_history(&position, &snapshot));
+        self.both(|engine| engine.shares_log(&position, &snapshot));
         let (id, number) = (self.upload_id(), self.rng.u32(0..3));
         match self.rng.u32(0..400) {
             0..40 if state.is_none_or(|state| state.halt.is_some()) => self.store(true),
@@ -154,7 +154,8 @@ impl Pair {
     /// Usually a recent position, and sometimes one that the journal has never had.
     fn position(&mut self) -> Position {
         let lag_max = if self.rarely(6) { 40 } else { 3 };
-        let mut position = self.history[(self.history.len() - 1).saturating_sub(self.rng.usize(0..lag_max))];
+        let mut position =
+            self.positions[(self.positions.len() - 1).saturating_sub(self.rng.usize(0..lag_max))];
         match self.rng.u32(0..80) {
             0 => position.chain[0] ^= 1,
             1 => position = position.after(&[0; 32], 1, 1, None),
@@ -167,7 +168,7 @@ impl Pair {
         let at = self.rng.usize(0..MEMBERS.len());
         self.epochs[at] += u64::from(resumes);
         Caller {
-            cluster_id: self.cluster_id ^ u64::from(self.rarely(40)),
+            cluster_id: ClusterId(self.cluster_id.0 ^ u64::from(self.rarely(40))),
             member: MemberId(MEMBERS[at]),
             epoch: self.epochs[at].saturating_sub(self.rarely(20).into()),
             position: self.position(),
@@ -243,7 +244,9 @@ impl Pair {
 
     /// Uploads a snapshot, sometimes with a gap or with a rival, and commits it or founds a journal on it.
     fn store(&mut self, founds: bool) {
-        let (id, rival, cluster_id) = (self.upload_id(), self.upload_id(), self.rng.u64(..));
+        let id = self.upload_id();
+        let rival = self.upload_id();
+        let cluster_id = ClusterId(self.rng.u64(..));
         let snapshot = Snapshot {
             id,
             position: match founds {
@@ -276,7 +279,7 @@ impl Pair {
         if !founds {
             self.both(|engine| engine.commit_snapshot(&snapshot));
         } else if self.both(|engine| engine.found(&founding)) == Some(true) {
-            (self.cluster_id, self.history) = (cluster_id, vec![snapshot.position]);
+            (self.cluster_id, self.positions) = (cluster_id, vec![snapshot.position]);
         }
     }
 }

@@ -11,11 +11,11 @@ use journal_protocol::{
     Resume, Round, Upload,
 };
 use local_postgres::{Cluster, Settings};
-use types::{LogIndex, MemberId, Term};
+use types::{ClusterId, LogIndex, MemberId, Term};
 
 /// A timeout that only expires if the test fails.
 pub const LONG: Duration = Duration::from_secs(60);
-pub const CLUSTER_ID: u64 = 7;
+pub const CLUSTER_ID: ClusterId = ClusterId(7);
 
 /// The servers' defaults are the opposite of what the driver needs, so that it has to override them.
 pub fn settings(standbys: usize) -> Settings {

@@ -114,7 +114,7 @@ fn a_replaced_primary_can_neither_confirm_a_read_nor_dismiss_a_member() {
     reader.send_round(None, LONG);
     assert_waits(&cluster, &reader, 1);
     // The response would be `Replaced`, which changes nothing, and this member has no row to lock.
-    stranger.caller.cluster_id += 1;
+    stranger.caller.cluster_id.0 += 1;
     stranger.caller.member.0 = 4;
     stranger.send_resume(LONG);
     assert_waits(&cluster, &stranger, 2);
@@ -377,7 +377,7 @@ fn trimmed_rows_are_vouched_for_after_an_upgrade_but_not_by_another_log() {
     };
     sql("DROP TABLE trimmed; DROP FUNCTION fingerprint, trim_log");
     assert!(matches!(
-        engine.has_history(&first(), &first()),
+        engine.shares_log(&first(), &first()),
         Ok(Lookup::Unknown(_))
     ));
     engine.upgrade_schema().unwrap();
@@ -389,10 +389,10 @@ fn trimmed_rows_are_vouched_for_after_an_upgrade_but_not_by_another_log() {
         while engine.trim().unwrap() {}
     }
     let last = member.caller.position;
-    assert_eq!(engine.has_history(&first(), &last), Ok(Lookup::Found(())));
+    assert_eq!(engine.shares_log(&first(), &last), Ok(Lookup::Found(())));
     sql("UPDATE log SET chain = sha256(chain) WHERE number = 2");
     assert!(matches!(
-        engine.has_history(&first(), &last),
+        engine.shares_log(&first(), &last),
         Ok(Lookup::Unknown(_))
     ));
 }

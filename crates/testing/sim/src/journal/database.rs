@@ -115,8 +115,8 @@ impl Engine for Connection<'_> {
         self.read(|server| server.tables.locate(position, index))
     }
 
-    fn has_history(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
-        self.read(|server| server.tables.has_history(own, snapshot))
+    fn shares_log(&mut self, own: &Position, snapshot: &Position) -> Result<Lookup<()>, Error> {
+        self.read(|server| server.tables.shares_log(own, snapshot))
     }
 
     fn begin_upload(&mut self, id: u64) -> Result<(), Error> {

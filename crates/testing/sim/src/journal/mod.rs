@@ -25,7 +25,7 @@ use bytes::Bytes;
 use disk::mem::{CrashMode, MemDisk};
 use journal_protocol::{Engine, Founding, Position, Upload};
 use member::{Error, Router, ToRaft};
-use types::{LogIndex, MemberId, Revision, Term};
+use types::{ClusterId, LogIndex, MemberId, Revision, Term};
 
 use crate::client::Client;
 use crate::coverage::Counter;
@@ -46,7 +46,7 @@ use link::{Commit, Link};
 const FAULTY_SHARE: f64 = 0.6;
 /// A run with more events than this is in an endless loop.
 const EVENTS_MAX: u64 = 3_000_000;
-const CLUSTER_ID: u64 = 0xc1;
+const CLUSTER_ID: ClusterId = ClusterId(0xc1);
 const START_UNIX_MS: u64 = 1_800_000_000_000;
 
 /// Runs the scenario for every third seed, which keeps it cheap, and returns the first violation.

@@ -275,7 +275,7 @@ fn confirm_replacement(old: &Description, place: &str) -> Result<(), Failure> {
     );
     let mut answer = String::new();
     stdin().read_line(&mut answer)?;
-    match u64::from_str_radix(answer.trim(), 16) == Ok(old.cluster_id) {
+    match u64::from_str_radix(answer.trim(), 16) == Ok(old.cluster_id.0) {
         true => Ok(()),
         false => Err(failed("that isn't the cluster ID, so nothing was changed")),
     }

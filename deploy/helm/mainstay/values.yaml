@@ -157,6 +157,17 @@ tolerations: []
 topologySpreadConstraints: []
 priorityClassName: ""
 
+# How many members a node drain may evict at once. Three members can spare one, and five can spare two.
+podDisruptionBudget:
+  enabled: true
+  maxUnavailable: 1
+
+# Changes to a probe's initialDelaySeconds, periodSeconds, timeoutSeconds or failureThreshold. By default, a member has
+# half an hour to start, is restarted after hanging for two minutes, and leaves the Service after about ten seconds.
+startupProbe: {}
+livenessProbe: {}
+readinessProbe: {}
+
 # These go on every resource, and the labels also on every pod.
 commonLabels: {}
 commonAnnotations: {}
@@ -184,10 +195,12 @@ serviceAccount:
 
 extraEnv: []
 extraVolumeMounts: []
-# These three lists and auth.existingSecret may contain template expressions.
+# These four lists and auth.existingSecret may contain template expressions.
 extraVolumes: []
 initContainers: []
 sidecars: []
+# More resources to install with the release, such as an ExternalSecret. They get no common labels or annotations.
+extraObjects: []
 
 clusterDomain: cluster.local
 nameOverride: ""

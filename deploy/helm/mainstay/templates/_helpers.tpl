@@ -131,6 +131,14 @@ subjects: [{kind: ServiceAccount, name: {{ index . 1 }}, namespace: {{ (first .)
 {{ list .Chart.Version (omit .Values "replicas") | toJson | sha256sum | trunc 16 }}
 {{- end }}
 
+{{/* The bytes in a size, which may be written for Kubernetes (16Gi), for the server (8GiB), or as a number. */}}
+{{- define "mainstay.bytes" -}}
+{{- $text := kindIs "string" . | ternary . (toJson .) | trimSuffix "B" -}}
+{{- $unit := regexFind "[A-Za-z]*$" $text -}}
+{{- $factors := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{ mulf (trimSuffix $unit $text) (get $factors $unit | default 1) | int64 }}
+{{- end }}
+
 {{/* Empty if backups are off. */}}
 {{- define "mainstay.backupTarget" -}}
 {{ .Values.backup.existingClaim | empty | ternary .Values.backup.target "file:///backups" }}

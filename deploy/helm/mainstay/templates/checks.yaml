@@ -49,6 +49,18 @@
   {{- if gt (int .Values.replicas) 9 }}
     {{- fail "replicas can be at most 9, because every write waits for a majority of the members." }}
   {{- end }}
+  {{- $quota := get .Values.settings "quota-backend-bytes" }}
+  {{- range .Values.extraEnv }}
+    {{- if eq .name "ETCD_QUOTA_BACKEND_BYTES" }}{{ $quota = .value | default "unknown" }}{{ end }}
+  {{- end }}
+  {{- $quota = $quota | default "2GiB" }}
+  {{- if ge (include "mainstay.bytes" $quota | int64) (include "mainstay.bytes" .Values.storage.size | int64) }}
+    {{- fail (printf "A volume of %s would be full before the quota of %s is reached. Raise storage.size, or lower settings.quota-backend-bytes. We recommend five times the quota plus 5 GiB." .Values.storage.size (toJson $quota | trimAll "\"")) }}
+  {{- end }}
+  {{- $spare := div (sub (int .Values.replicas) 1) 2 | max 1 }}
+  {{- if gt (.Values.podDisruptionBudget | default dict | dig "maxUnavailable" 1 | int) $spare }}
+    {{- fail (printf "podDisruptionBudget.maxUnavailable can be at most %d, or draining nodes could cost the cluster its quorum." $spare) }}
+  {{- end }}
 {{- end }}
 {{- if and $backup.target $backup.existingClaim }}
   {{- fail "Set either backup.target or backup.existingClaim, not both." }}

@@ -136,26 +136,20 @@ spec:
           # Opening a large database can take a while, so allow half an hour.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
-            periodSeconds: 2
-            timeoutSeconds: 2
-            failureThreshold: 900
+            {{- .Values.startupProbe | default dict | mergeOverwrite (dict "periodSeconds" 2 "timeoutSeconds" 2 "failureThreshold" 900) | toYaml | nindent 12 }}
           # This doesn't depend on a quorum, which a restart wouldn't bring back.
           livenessProbe:
             httpGet: {path: /livez, port: metrics}
-            periodSeconds: 15
-            timeoutSeconds: 10
-            failureThreshold: 8
+            {{- .Values.livenessProbe | default dict | mergeOverwrite (dict "periodSeconds" 15 "timeoutSeconds" 10 "failureThreshold" 8) | toYaml | nindent 12 }}
           # Succeeds on a member that has caught up and can vote or use its journal, so a rolling update waits for that.
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
-            {{- if not $journal }}
+            {{- if not (or $journal (hasKey (.Values.readinessProbe | default dict) "initialDelaySeconds")) }}
             # A replaced pod has a new address, and cluster DNS may serve the old one for 30 seconds. The delay ensures
             # that two replaced members can find each other before a third one stops.
             initialDelaySeconds: 15
             {{- end }}
-            periodSeconds: 3
-            timeoutSeconds: 3
-            failureThreshold: 3
+            {{- .Values.readinessProbe | default dict | mergeOverwrite (dict "periodSeconds" 3 "timeoutSeconds" 3 "failureThreshold" 3) | toYaml | nindent 12 }}
           {{- end }}
           resources:
             {{- and $isReplica .Values.readReplicas.resources | default .Values.resources | toYaml | nindent 12 }}
@@ -249,6 +243,9 @@ spec:
   {{- end }}
 {{- end }}
 {{- end }}
+{{- /* "helm upgrade --reuse-values" leaves out the values that the previous chart lacked. */}}
+{{- $budget := .Values.podDisruptionBudget | default dict }}
+{{- if dig "enabled" true $budget }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -256,7 +253,8 @@ metadata:
   name: {{ $name }}
   {{- include "mainstay.metadata" (list .) | nindent 2 }}
 spec:
-  maxUnavailable: 1
+  maxUnavailable: {{ dig "maxUnavailable" 1 $budget }}
   selector:
     matchLabels:
       {{- include "mainstay.memberSelector" . | nindent 6 }}
+{{- end }}

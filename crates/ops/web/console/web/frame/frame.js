@@ -19,7 +19,8 @@ export function Frame() {
   const { path, page, item, params } = route();
   const { label, member } = app.session;
   const current = MENU.find(({ name }) => name === (page === "key" ? "keys" : page || "overview"));
-  const health = useQuery("health", {}, { everyMs: LIVE_MS, pausable: false });
+  // Some pages show the health too. With only a timer of its own, the top bar would contradict them for seconds.
+  const health = useQuery("health", {}, { everyMs: LIVE_MS, pausable: false, wakeOn: "verdict" });
   const [dialog, open] = useState(null);
   const main = useRef();
   const place = JSON.stringify([path, params.k, params.k64, params.prefix, params.prefix64]);
@@ -72,13 +73,13 @@ const Menu = ({ current, open, skip }) => html`
   </nav>`;
 
 function Header({ health: { data, error }, open }) {
-  const { label, color, member, user } = app.session;
+  const { label, member, user } = app.session;
   const verdict = error ? { state: "note", word: "Unknown" } : data?.verdict;
   const stopEditing = () => setEditing(false).catch(() => update({ editing: null }));
   return html`
     <div class="header">
       <div class="row identity">
-        ${label && html`<span class="label ${color}">${label}</span>`}
+        ${label && html`<span class="label">${label}</span>`}
         <span><strong>${member.name}</strong> <span class="muted desktop">${!error && data?.role}</span></span>
         <span role="status">${verdict && html`<${Status} tone=${verdict.state}>${verdict.word}<//>`}</span>
       </div>

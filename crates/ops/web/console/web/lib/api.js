@@ -43,13 +43,14 @@ export async function call(name, body = {}, { signal, idle } = {}) {
 /**
  * Runs a task now, on every refresh, and `everyMs` after each run. Starting a new run aborts the previous one.
  * @param {(options: {signal: AbortSignal, idle: boolean}) => Promise<void>} task It must not throw.
- * @param {{everyMs?: number, pausable?: boolean}} options
+ * @param {{everyMs?: number, pausable?: boolean, wakeOn?: string}} options The signal `wakeOn` ends the wait between runs.
  * @returns {() => void} Stops it.
  */
-export function poll(task, { everyMs = 0, pausable = true } = {}) {
+export function poll(task, { everyMs = 0, pausable = true, wakeOn } = {}) {
   let timer, running;
   const cancel = () => {
     clearTimeout(timer);
+    timer = null;
     running?.abort();
   };
   const tick = () => {
@@ -64,17 +65,20 @@ export function poll(task, { everyMs = 0, pausable = true } = {}) {
     if (everyMs && !signal.aborted) timer = setTimeout(tick, everyMs);
   }
   const restart = () => run(false);
+  const wake = () => timer && run(true);
   signals.addEventListener("refresh", restart);
+  if (wakeOn) signals.addEventListener(wakeOn, wake);
   restart();
   return () => {
     cancel();
     signals.removeEventListener("refresh", restart);
+    if (wakeOn) signals.removeEventListener(wakeOn, wake);
   };
 }
 
 /**
  * Calls the API and returns the result. With `keep`, the old data stays visible while a changed `body` is loading.
- * @param {{everyMs?: number, pausable?: boolean, keep?: boolean}} options
+ * @param {{everyMs?: number, pausable?: boolean, wakeOn?: string, keep?: boolean}} options
  * @returns {Query & {body?: object}} `body` is the request that produced the data.
  */
 export function useQuery(name, body = {}, options = {}) {
@@ -83,7 +87,9 @@ export function useQuery(name, body = {}, options = {}) {
   async function load(request) {
     try {
       const data = await call(name, body, request);
-      if (!request.signal.aborted) setState({ id, body, data, at: now() });
+      if (request.signal.aborted) return;
+      setState({ id, body, data, at: now() });
+      if (data.verdict) signals.dispatchEvent(new Event("verdict"));
     } catch (error) {
       if (request.signal.aborted) return;
       setState((last) => (last.id === id && error.kind !== "denied" ? { ...last, error } : { id, error }));

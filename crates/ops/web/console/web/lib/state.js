@@ -13,7 +13,10 @@ export const app = {
   preferences: { theme: "system", shortcuts: true, ...storedPreferences() },
 };
 
-/** Emits `update` when `app` has changed, and `refresh` when all data must be loaded again. */
+/**
+ * Emits `update` when `app` has changed, `refresh` when all data must be loaded again, and `verdict` when a response has
+ * brought the cluster's health.
+ */
 export const signals = new EventTarget();
 
 /** Changes fields of `app` and draws the page again. */

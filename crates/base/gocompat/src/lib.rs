@@ -12,4 +12,4 @@ mod text;
 pub mod zap;
 
 pub use duration::{duration, parse_duration, parse_duration_flag};
-pub use text::{hex, human_bytes, of_system, parse_bool, parse_size, quote, quote_all};
+pub use text::{format_size, hex, human_bytes, of_system, parse_bool, parse_size, quote, quote_all};

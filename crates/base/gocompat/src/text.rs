@@ -59,7 +59,27 @@ pub fn parse_size(text: &str) -> Option<u64> {
         .find_map(|(unit, bytes)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(bytes))
 }
 
-/// A number of bytes in powers of 1000, as `humanize.Bytes` writes it: `20 kB`, `2.1 GB`.
+/// Formats a size for our own commands and messages: `31 B`, `19.5 KiB`, `2 GiB`.
+///
+/// Quotas and limits are usually given in powers of 1,024, so this shows them as they were written. The console's
+/// `format.js` follows the same rules.
+pub fn format_size(bytes: u64) -> String {
+    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+    let mut value = bytes as f64;
+    let mut unit = 0;
+    while value >= 1024.0 && unit + 1 < UNITS.len() {
+        value /= 1024.0;
+        unit += 1;
+    }
+    let rounded = match value < 100.0 {
+        true => (value * 10.0).round() / 10.0,
+        false => value.round(),
+    };
+    format!("{rounded} {}", UNITS[unit])
+}
+
+/// A number of bytes in powers of 1000, as `humanize.Bytes` writes it: `20 kB`, `2.1 GB`. This is only for the fields of
+/// log lines and for the output of etcd's commands. Everything else uses [`format_size`].
 pub fn human_bytes(count: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if count < 10 {
@@ -107,6 +127,21 @@ mod tests {
             assert_eq!(quote(bytes), text);
         }
         assert_eq!(quote_all(&["a".to_owned(), "\"".to_owned()]), r#"["a" "\""]"#);
+    }
+
+    #[test]
+    fn our_own_sizes_are_printed_in_powers_of_1024() {
+        for (bytes, text) in [
+            (0, "0 B"),
+            (1023, "1023 B"),
+            (20_000, "19.5 KiB"),
+            (100 << 10, "100 KiB"),
+            (500_000, "488 KiB"),
+            (2 << 30, "2 GiB"),
+            (u64::MAX, "16777216 TiB"),
+        ] {
+            assert_eq!(format_size(bytes), text);
+        }
     }
 
     #[test]

@@ -96,8 +96,8 @@ mod tests {
     #[test]
     fn a_line_shows_the_share_and_the_time_left() {
         let line = |done, total| describe(bytes, done, total, Duration::from_millis(89_500));
-        assert_eq!(line(1_000_000, 4_000_000), "1.0 MB of 4.0 MB, 25 %, 1m30s left");
-        assert_eq!(line(4_500_000, 4_000_000), "4.5 MB");
-        assert_eq!(line(4_500_000, 0), "4.5 MB");
+        assert_eq!(line(1 << 20, 4 << 20), "1 MiB of 4 MiB, 25 %, 1m30s left");
+        assert_eq!(line(4_500_000, 4_000_000), "4.3 MiB");
+        assert_eq!(line(4_500_000, 0), "4.3 MiB");
     }
 }

@@ -1,6 +1,6 @@
 //! Texts in Go's formats: quoted strings, durations and sizes.
 
-pub(crate) use gocompat::{duration, human_bytes as bytes, of_system, quote};
+pub(crate) use gocompat::{duration, format_size as bytes, human_bytes, of_system, quote};
 use types::LeaseId;
 
 /// Parses a Go string literal at the start of `text`. Returns the string and the rest of the text.

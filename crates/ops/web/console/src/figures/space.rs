@@ -270,18 +270,17 @@ fn file(context: &Context<'_>, census: &Census) -> (Value, Vec<String>) {
     let old = total.old_bytes.min(db.size_in_use() - live);
     let free = db.size().saturating_sub(db.size_in_use());
     let is_worth = |bytes: u64| bytes >= ADVICE_BYTES_MIN.max(db.size() / 10);
-    let mebibytes = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     let mut advice = Vec::new();
     if is_worth(old) {
         advice.push(format!(
-            "A compaction would free about {:.1} MiB for new data.",
-            mebibytes(old)
+            "A compaction would free about {} for new data.",
+            gocompat::format_size(old)
         ));
     }
     if is_worth(free) {
         advice.push(format!(
-            "A defragmentation would return about {:.1} MiB to the file system.",
-            mebibytes(free)
+            "A defragmentation would return about {} to the file system.",
+            gocompat::format_size(free)
         ));
     }
     let parts = json!({

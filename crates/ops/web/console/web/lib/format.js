@@ -25,10 +25,11 @@ export const rate = known((n) => `${decimal(n)}/s`);
 /** `96 %` for 0.96 */
 export const percent = known((share) => `${share > 0 && share < 0.01 ? "<1" : count(share * 100)}\u00a0%`);
 
-/** `2.1 GiB`, in powers of 1,024 as in the findings. */
+/** `2.1 GiB`, as `gocompat::format_size` writes it on the command line and in the findings. */
 export const bytes = known((n) => {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(1, n)) / 10));
-  return `${power ? decimal(n / 1024 ** power) : count(n)}\u00a0${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+  const number = power ? decimal(n / 1024 ** power) : count(n);
+  return `${number.replaceAll(",", "")}\u00a0${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
 });
 
 /** `+1.1 MiB` */

@@ -210,6 +210,29 @@ fn the_commands_of_doctor_and_of_the_console_repair_a_full_store() {
     machine.paste(commands_in(&report), &["compaction", "alarm disarm"]);
     is_repaired();
 
+    // Variables that the shell already has are named once, and the commands don't repeat them.
+    fill();
+    let export = format!(
+        "export ETCDCTL_ENDPOINTS={} ETCDCTL_USER=root",
+        cluster.endpoint(0)
+    );
+    let flags = cluster.client_flags.join(" ");
+    let report = eventually("doctor sees the alarm", || {
+        let (_, report, _) = machine.run(&format!("{export}; mainstay doctor --window=0s {flags}"));
+        report.contains("alarm disarm").then_some(report)
+    });
+    assert!(
+        report.contains("the same ETCDCTL_ENDPOINTS, ETCDCTL_USER."),
+        "{report}"
+    );
+    assert!(!report.contains("$ ETCDCTL_"), "{report}");
+    let commands = Vec::from_iter(commands_in(&report).map(|command| format!("{export}; {command}")));
+    machine.paste(
+        commands.iter().map(String::as_str),
+        &["compaction", "alarm disarm"],
+    );
+    is_repaired();
+
     fill();
     let commands = commands_in_console(&cluster, "alarm");
     machine.paste(

@@ -141,9 +141,9 @@ pub struct Member {
     /// For a member that runs etcd, the boolean flags on its command line, by name without leading dashes. Settings
     /// from its environment or configuration file are not known.
     pub switches: BTreeMap<String, String>,
-    /// Whether it has stopped because the leader's history differs from its own. This is only known on the member's own
+    /// Whether it has stopped because the leader's log has diverged from its own. This is only known on the member's own
     /// machine.
-    pub has_met_other_history: bool,
+    pub has_diverged: bool,
 }
 
 /// What we found at a URL where no member has answered.
@@ -162,7 +162,7 @@ pub enum Silence {
     Waiting,
     /// The server is replacing its damaged data file, and will then start as the same member.
     Repairing,
-    /// The server belongs to a cluster with another history.
+    /// The server belongs to a separate cluster.
     Replaced,
 }
 
@@ -178,23 +178,27 @@ pub struct Stranger {
 /// What is behind a [`Stranger`].
 #[derive(Debug, Clone)]
 pub enum Found {
-    /// A member of a cluster with another history.
-    OtherHistory {
-        /// Its name.
-        name: String,
-        /// The number of voters in its cluster.
-        voters: usize,
-        /// The revision of its store.
-        revision: Revision,
-        /// Whether it has a leader and isn't fenced.
-        accepts_writes: bool,
-    },
+    /// A member of a separate cluster.
+    Foreign(ForeignMember),
     /// A server with the cluster's ID that isn't in the member list, probably because it was removed.
     Unlisted(MemberId),
     /// The member on this machine, which has this name. It doesn't respond, and isn't in the member list.
     LeftOut(String),
     /// No member. The text is the error, or the reason that a waiting server gives.
     Silent(Silence, String),
+}
+
+/// A member of a cluster that is separate from the one being checked.
+#[derive(Debug, Clone)]
+pub struct ForeignMember {
+    /// Its name.
+    pub name: String,
+    /// The number of voters in its cluster.
+    pub voters: usize,
+    /// The revision of its store.
+    pub revision: Revision,
+    /// Whether it has a leader and isn't fenced.
+    pub accepts_writes: bool,
 }
 
 /// The facts that are only collected for a migration.
@@ -435,6 +439,11 @@ impl Cluster {
         self.members.iter().filter(|member| !member.is_learner)
     }
 
+    /// How many voters we know to be running.
+    pub(crate) fn voters_up(&self) -> usize {
+        self.voters().filter(|member| member.is_up()).count()
+    }
+
     /// How many voters make a quorum.
     pub fn majority(&self) -> usize {
         quorum::majority(self.voters().count())
@@ -473,7 +482,7 @@ impl Cluster {
         }
         // A leader steps down when it loses its quorum. So a follower that can reach its leader has a quorum, even if that
         // includes members that it can't reach.
-        let has_majority = self.voters().filter(|member| member.is_up()).count() >= self.majority();
+        let has_majority = self.voters_up() >= self.majority();
         let is_up = |id| id == SOME_LEADER || self.voters().any(|member| member.id.0 == id && member.is_up());
         led.any(|(member, status)| has_majority || status.leader != member.id.0 && is_up(status.leader))
     }

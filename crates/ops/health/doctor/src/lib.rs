@@ -28,8 +28,8 @@ mod verdict;
 pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNAVAILABLE_NAME, seconds_until_full, volatile};
 pub use clock::ClockOffset;
 pub use facts::{
-    Certificate, Cluster, DIFFERING_KEYS_MAX, Found, Hash, LocalSettings, Member, Migration, RECOVERY_LEAP,
-    SETTINGS, SWITCHES, Silence, Stranger, Usage,
+    Certificate, Cluster, DIFFERING_KEYS_MAX, ForeignMember, Found, Hash, LocalSettings, Member, Migration,
+    RECOVERY_LEAP, SETTINGS, SWITCHES, Silence, Stranger, Usage,
 };
 pub use finding::{Finding, Impact, Severity, Step, split_ctl};
 pub use host::{

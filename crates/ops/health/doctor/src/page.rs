@@ -81,17 +81,23 @@ pub struct Listed {
     pub is_learner: bool,
 }
 
-impl PageFacts {
-    /// Builds a `Cluster` from this page. It lists the members, but has no facts about their state yet.
-    pub fn cluster(&self) -> Cluster {
-        let members = self.members.iter().cloned().map(|listed| Member {
+impl From<Listed> for Member {
+    fn from(listed: Listed) -> Member {
+        Member {
             id: listed.id,
             name: listed.name,
             peer_urls: listed.peer_urls,
             client_urls: listed.client_urls,
             is_learner: listed.is_learner,
             ..Member::default()
-        });
+        }
+    }
+}
+
+impl PageFacts {
+    /// Builds a `Cluster` from this page. It lists the members, but has no facts about their state yet.
+    pub fn cluster(&self) -> Cluster {
+        let members = self.members.iter().cloned().map(Member::from);
         let alarms = self
             .alarms
             .iter()

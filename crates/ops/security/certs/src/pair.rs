@@ -52,17 +52,21 @@ impl Pair {
 
     /// Whether this certificate is less than a year old, and has exactly these names.
     pub fn is_current(&self, common_name: &str, hosts: &[String], now: i64) -> bool {
-        let plain = |host: &String| {
-            host.parse()
-                .map_or(host.to_lowercase(), |it: IpAddr| it.to_string())
+        let Some(old) = Certificate::parse(&self.certificate) else {
+            return false;
         };
-        let set = |hosts: &[String]| BTreeSet::from_iter(hosts.iter().map(plain));
-        Certificate::parse(&self.certificate).is_some_and(|old| {
-            old.common_name == common_name
-                && set(&old.hosts) == set(hosts)
-                && old.expiry - now > i64::from(DAYS - RENEW_AFTER_DAYS) * DAY_SECONDS
-        })
+        let renew_at = old.expiry - i64::from(DAYS - RENEW_AFTER_DAYS) * DAY_SECONDS;
+        now < renew_at && old.common_name == common_name && normalized(&old.hosts) == normalized(hosts)
     }
+}
+
+/// Makes lists of hosts comparable, whatever their order and spelling.
+fn normalized(hosts: &[String]) -> BTreeSet<String> {
+    let normalize = |host: &String| match host.parse::<IpAddr>() {
+        Ok(address) => address.to_string(),
+        Err(_) => host.to_lowercase(),
+    };
+    hosts.iter().map(normalize).collect()
 }
 
 #[cfg(test)]

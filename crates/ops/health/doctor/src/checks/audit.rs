@@ -10,11 +10,12 @@ pub(super) const LOG: Check = Check {
     run: |cluster| {
         let audited = cluster.members.iter().filter(|member| member.metrics.is_some());
         each(audited, |member| {
-            let problem = match member.has_gauge("mainstay_audit_log_behind") {
-                true => "is falling behind, because its disk is full, failing or slow. Writes go on",
-                false => member
-                    .has_gauge("mainstay_audit_log_lost_entries_total")
-                    .then_some("has left out some changes")?,
+            let problem = if member.has_gauge("mainstay_audit_log_behind") {
+                "is falling behind, because its disk is full, failing or slow. Writes go on"
+            } else if member.has_gauge("mainstay_audit_log_lost_entries_total") {
+                "has left out some changes"
+            } else {
+                return None;
             };
             let text = format!("The audit log of {} {problem}.", member.label());
             let finding = Finding::new(Severity::Warning, &member.name, text)

@@ -1,6 +1,6 @@
 //! Checks of whether the cluster has a leader and all its members, and whether each of them serves its clients.
 
-use super::{Check, names, quoted};
+use super::{Check, each, names, quoted};
 use crate::facts::{Cluster, Found, Member, Silence};
 use crate::finding::{Action, Finding, Impact, Severity};
 use crate::host::RosterEntry;
@@ -25,18 +25,8 @@ pub(super) const NO_LEADER: Check = Check {
 fn no_leader(cluster: &Cluster) -> Finding {
     let voters = cluster.voters().count();
     let majority = cluster.majority();
-    let summary = match cluster.voters().filter(|member| member.is_up()).count() {
-        up if up >= majority || cluster.may_lack_members => {
-            "There is no leader, so reads and writes fail.".to_owned()
-        }
-        0 => "No voter is up, so reads and writes fail.".to_owned(),
-        up => format!(
-            "Only {up} of {voters} voters {} up, and a quorum is {majority}, so reads and writes fail.",
-            if up == 1 { "is" } else { "are" }
-        ),
-    };
     let text = "There is no leader, so writes and linearizable reads are failing.";
-    let mut finding = Finding::new(Severity::Error, "", text).causes(Impact::Outage, summary);
+    let mut finding = Finding::new(Severity::Error, "", text).causes(Impact::Outage, outage_summary(cluster));
     let (lost, absent): (Vec<&Member>, Vec<&Member>) = (cluster.voters())
         .filter(|member| !member.is_up())
         .partition(|member| has_lost_its_data(cluster, member));
@@ -87,33 +77,46 @@ fn no_leader(cluster: &Cluster) -> Finding {
         )
 }
 
-/// Says where to recover a cluster that has lost its quorum for good.
-fn with_recovery(finding: Finding, cluster: &Cluster, are_voters_blank: bool) -> Finding {
-    match most_advanced(cluster, true).filter(|_| are_voters_blank) {
-        Some(replica) => finding.run(
-            "mainstay recover --dry-run",
-            format!(
-                "otherwise, on the machine of {}, because only this replica still has the data. {HARMLESS}",
-                replica.label()
-            ),
-        ),
-        None => finding.run(
-            "mainstay recover --dry-run",
-            format!("otherwise, on the machine of {}. {HARMLESS}", best_voter(cluster)),
+fn outage_summary(cluster: &Cluster) -> String {
+    let voters = cluster.voters().count();
+    let majority = cluster.majority();
+    match cluster.voters_up() {
+        up if up >= majority || cluster.may_lack_members => {
+            "There is no leader, so reads and writes fail.".to_owned()
+        }
+        0 => "No voter is up, so reads and writes fail.".to_owned(),
+        up => format!(
+            "Only {up} of {voters} voters {} up, and a quorum is {majority}, so reads and writes fail.",
+            if up == 1 { "is" } else { "are" }
         ),
     }
 }
 
-/// The running member with the most data, among either the read replicas or the others.
-fn most_advanced(cluster: &Cluster, is_replica: bool) -> Option<&Member> {
-    let survivors = cluster
-        .running()
-        .filter(|(member, _)| member.id.is_replica() == is_replica);
-    Some(survivors.max_by_key(|(_, status)| status.raft_applied_index)?.0)
+/// Says where to recover a cluster that has lost its quorum for good.
+fn with_recovery(finding: Finding, cluster: &Cluster, are_voters_blank: bool) -> Finding {
+    let place = match most_advanced(cluster, |member| member.id.is_replica()) {
+        Some(replica) if are_voters_blank => format!(
+            "{}, because only this replica still has the data",
+            replica.label()
+        ),
+        _ => best_voter(cluster),
+    };
+    finding.run(
+        "mainstay recover --dry-run",
+        format!("otherwise, on the machine of {place}. {HARMLESS}"),
+    )
+}
+
+/// The running candidate with the most data.
+fn most_advanced(cluster: &Cluster, is_candidate: fn(&Member) -> bool) -> Option<&Member> {
+    let candidates = cluster.running().filter(|(member, _)| is_candidate(member));
+    let (member, _) = candidates.max_by_key(|(_, status)| status.raft_applied_index)?;
+    Some(member)
 }
 
 fn best_voter(cluster: &Cluster) -> String {
-    most_advanced(cluster, false).map_or("a surviving member".to_owned(), Member::label)
+    let best = most_advanced(cluster, |member| !member.id.is_replica());
+    best.map_or("a surviving member".to_owned(), Member::label)
 }
 
 /// Whether the member's server is running, but without this cluster's data.
@@ -132,29 +135,32 @@ pub(super) const DOWN: Check = Check {
         let down = cluster.members.iter().filter(|member| !member.is_up());
         let findings = down
             .filter(|member| member.has_started() || cluster.has_journal)
-            .map(|member| {
-                let state = match cluster.is_waiting(member) {
-                    true if cluster.has_journal => "is waiting for the journal",
-                    true => "is waiting without data",
-                    false if member.silence == Silence::Repairing => "is repairing its data file",
-                    false if has_lost_its_data(cluster, member) => "belongs to a separate cluster",
-                    false => "doesn't respond",
-                };
-                let finding = match cluster.has_journal {
-                    true => super::journal::member_down(cluster, member),
-                    false => down_with_raft(cluster, member),
-                };
-                finding.causes(Impact::Reduced, format!("{} {state}.", member.label()))
-            });
+            .map(|member| member_down(cluster, member));
         Some(findings.collect())
     },
 };
 
-fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
-    let up = cluster.voters().filter(|member| member.is_up()).count();
+fn member_down(cluster: &Cluster, member: &Member) -> Finding {
+    let state = match cluster.is_waiting(member) {
+        true if cluster.has_journal => "is waiting for the journal",
+        true => "is waiting without data",
+        false if member.silence == Silence::Repairing => "is repairing its data file",
+        false if has_lost_its_data(cluster, member) => "belongs to a separate cluster",
+        false => "doesn't respond",
+    };
+    let finding = match cluster.has_journal {
+        true => super::journal::member_down(cluster, member),
+        false => down_with_raft(cluster, member),
+    };
+    finding.causes(Impact::Reduced, format!("{} {state}.", member.label()))
+}
+
+/// Says what it means for the cluster that this member is down.
+fn cost_of_absence(cluster: &Cluster, member: &Member) -> &'static str {
+    let up = cluster.voters_up();
     let majority = cluster.majority();
     let has_quorum = cluster.has_quorum();
-    let cost = match up {
+    match up {
         _ if member.id.is_replica() => "It is a read replica, so only its own clients are affected.",
         _ if member.is_learner => "It is a learner, so the quorum is not affected.",
         0 if cluster.running().next().is_some() => "No voter can be reached from here.",
@@ -165,7 +171,12 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
         _ if up < majority => "Without a quorum, the cluster cannot accept writes.",
         _ if up == majority => "If one more member fails, the cluster will stop accepting writes.",
         _ => "The cluster continues without it.",
-    };
+    }
+}
+
+fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
+    let has_quorum = cluster.has_quorum();
+    let cost = cost_of_absence(cluster, member);
     let severity = if member.is_learner {
         Severity::Warning
     } else {
@@ -194,23 +205,32 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
     }
     let text = format!("{name} does not respond: {}. {cost}", member.error);
     let finding = Finding::new(severity, &member.name, text).control(Action::Status, ON_ITS_MACHINE);
-    // Membership changes need a leader. And a member with another history may have the only good copy of the data, so we
+    // Membership changes need a leader. And a member whose log has diverged may have the only good copy of the data, so we
     // must not suggest replacing it. The `data-lost` and `split` checks tell the operator what to do.
-    if !has_quorum
-        || cluster.lacks_member_list
-        || member.has_met_other_history
-        || cluster.is_rival(&member.name)
-    {
-        finding
-    } else if member.silence == Silence::Replaced {
+    if !has_quorum || cluster.lacks_member_list || member.has_diverged || cluster.is_rival(&member.name) {
+        return finding;
+    }
+    with_replacement(finding, cluster, member)
+}
+
+/// Another member that has moved to the peer URLs of `member`.
+fn usurper_of<'a>(cluster: &'a Cluster, member: &Member) -> Option<&'a Member> {
+    let mut moved = cluster
+        .hosts()
+        .filter(|(other, host)| super::members::has_moved(other, host));
+    let (usurper, _) = moved.find(|(_, host)| host.advertised_peer_urls == member.peer_urls)?;
+    Some(usurper)
+}
+
+/// Says what to do if a member doesn't come back to a cluster that has a quorum.
+fn with_replacement(finding: Finding, cluster: &Cluster, member: &Member) -> Finding {
+    let urls = quoted(&member.peer_urls.join(","));
+    if member.silence == Silence::Replaced {
         finding.run(
             "mainstay recover --dry-run",
             "on its machine, to compare the two clusters. It changes nothing. See docs/runbooks/split.md",
         )
-    } else if let Some((usurper, _)) = cluster.hosts().find(|(other, host)| {
-        super::members::has_moved(other, host) && host.advertised_peer_urls == member.peer_urls
-    }) {
-        let urls = quoted(&member.peer_urls.join(","));
+    } else if let Some(usurper) = usurper_of(cluster, member) {
         finding
             .advise(format!(
                 "Its machine is running on the data of the member {:x}, which has probably been copied there. Unless \
@@ -235,7 +255,6 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
              files but won't start, run 'mainstay recover --dry-run' there.",
         )
     } else {
-        let urls = quoted(&member.peer_urls.join(","));
         finding.run(
             format!("etcdctl member replace {:x} --peer-urls={urls}", member.id),
             "if its data is lost. If it still has files, run 'mainstay recover --dry-run' there first. See \
@@ -246,7 +265,7 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
 
 /// An absent voter is an error if the cluster can't afford to lose another.
 fn severity_of_absence(cluster: &Cluster) -> Severity {
-    match cluster.voters().filter(|member| member.is_up()).count() > cluster.majority() {
+    match cluster.voters_up() > cluster.majority() {
         true => Severity::Warning,
         false => Severity::Error,
     }
@@ -270,50 +289,54 @@ pub(super) const UNAVAILABLE: Check = Check {
             read, or doesn't respond at an endpoint that you have given or that accepts connections.",
     run: |cluster| {
         cluster.running().next()?;
-        let members = cluster.members.iter().filter(|_| cluster.has_quorum());
-        let findings = members.filter_map(|member| {
-            let problem = match &member.status {
-                // A member may just be out of reach from here, but not if it accepts our connections.
-                None if member.is_connected
-                    && (member.is_endpoint || member.silence == Silence::Listening)
-                    && member.can_read.is_none() =>
-                {
-                    "is running, but doesn't respond to clients"
-                }
-                // On a journal, `journal-connection` says more.
-                _ if !cluster.has_journal && has_lost_the_leader(cluster, member) => {
-                    "has lost contact with the leader"
-                }
-                Some(_) if member.fails_to_read() && !member.refuses_writes() => {
-                    "didn't finish a read in time"
-                }
-                _ => return None,
-            };
-            let name = member.label();
-            let text = format!("{name} {problem}, so its clients have to use another member.");
-            let finding = Finding::new(Severity::Warning, &member.name, text);
-            Some(
-                finding
-                    .causes(Impact::Reduced, format!("{name} {problem}."))
-                    .control(Action::Status, ON_ITS_MACHINE),
-            )
-        });
-        Some(findings.collect())
+        if !cluster.has_quorum() {
+            return Some(Vec::new());
+        }
+        each(cluster.members.iter(), |member| unavailable(cluster, member))
     },
 };
+
+fn unavailable(cluster: &Cluster, member: &Member) -> Option<Finding> {
+    let problem = if ignores_clients(member) {
+        "is running, but doesn't respond to clients"
+    } else if !cluster.has_journal && has_lost_the_leader(cluster, member) {
+        // On a journal, `journal-connection` says more.
+        "has lost contact with the leader"
+    } else if member.status.is_some() && member.fails_to_read() && !member.refuses_writes() {
+        "didn't finish a read in time"
+    } else {
+        return None;
+    };
+    let name = member.label();
+    let text = format!("{name} {problem}, so its clients have to use another member.");
+    let finding = Finding::new(Severity::Warning, &member.name, text)
+        .causes(Impact::Reduced, format!("{name} {problem}."))
+        .control(Action::Status, ON_ITS_MACHINE);
+    Some(finding)
+}
+
+/// A silent member may just be out of reach from here, but not if it is an endpoint or accepts our connections.
+fn ignores_clients(member: &Member) -> bool {
+    let is_silent = member.status.is_none() && member.can_read.is_none();
+    let is_in_reach = member.is_endpoint || member.silence == Silence::Listening;
+    member.is_connected && is_silent && is_in_reach
+}
 
 /// A running member's own word is best, but we may not have it, and a learner never notices that its leader is gone.
 fn has_lost_the_leader(cluster: &Cluster, member: &Member) -> bool {
     match &member.status {
-        Some(status) if !member.awaits_promotion() || status.leader == 0 => status.leader == 0,
-        _ => {
-            let leader = cluster
-                .leader()
-                .filter(|leader| leader.id != member.id && member.is_up());
-            let of_leader = leader.and_then(|leader| leader.metrics.as_ref());
-            of_leader.is_some_and(|metrics| metrics.after.active_peers().all(|id| id != member.id))
-        }
+        Some(status) if status.leader == 0 => true,
+        Some(_) if !member.awaits_promotion() => false,
+        _ => member.is_up() && is_missed_by_the_leader(cluster, member),
     }
+}
+
+fn is_missed_by_the_leader(cluster: &Cluster, member: &Member) -> bool {
+    let leader = cluster.leader().filter(|leader| leader.id != member.id);
+    let Some(metrics) = leader.and_then(|leader| leader.metrics.as_ref()) else {
+        return false;
+    };
+    metrics.after.active_peers().all(|id| id != member.id)
 }
 
 pub(super) const MISSING: Check = Check {

@@ -328,11 +328,11 @@ pub(super) const LOG_HELD: Check = Check {
                 .now("mainstay_backup_log_hold_limit_bytes")
                 .filter(|limit| held > 0.4 * limit)?;
             let text = format!(
-                "{} is holding {:.0} MB of WAL that it has not archived yet, and the log archive will get a gap at \
-                 {:.0} MB. Repair the backup target, or raise --backup-log-hold if the WAL disk has room.",
+                "{} is holding {} of WAL that it has not archived yet, and the log archive will get a gap at \
+                 {}. Repair the backup target, or raise --backup-log-hold if the WAL disk has room.",
                 member.label(),
-                held / 1e6,
-                limit / 1e6
+                gocompat::format_size(held as u64),
+                gocompat::format_size(limit as u64)
             );
             Some(with_log_search(Finding::new(
                 Severity::Warning,

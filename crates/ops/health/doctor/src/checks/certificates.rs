@@ -74,8 +74,8 @@ fn expiring(member: &Member) -> Vec<Finding> {
                 .advise("Add a new CA to this file on all members and clients, and then replace the certificates that \
                     the old CA signed. See docs/guides/tls.md."),
             false => finding
-                .run(format!("kubeadm certs renew {kubeadm}"), "on its machine if kubeadm issued the certificate, and \
-                    then restart the pod")
+                .run(format!("kubeadm certs renew {kubeadm}"), "on its machine if kubeadm issued the certificate. \
+                    The member reloads it without a restart")
                 .advise(format!("Otherwise, replace the file that --{flag} names, along with its key. The member \
                     reloads both without a restart.")),
         })

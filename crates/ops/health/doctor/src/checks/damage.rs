@@ -19,7 +19,7 @@ pub(super) const DAMAGED: Check = Check {
             .filter(|member| member.metric(DAMAGED_GAUGE).is_some());
         each(known, |member| {
             damaged_wal(member)
-                .or_else(|| damaged(member))
+                .or_else(|| damaged_data_file(member))
                 .or_else(|| differs(member))
                 .or_else(|| repaired(member))
         })
@@ -30,28 +30,37 @@ pub(super) const NO_GOOD_COPY: Check = Check {
     name: "no-good-copy",
     about: "Reports an error if the data file of every voter is damaged, so that none can repair another.",
     run: |cluster| {
-        let is_everywhere =
-            !cluster.has_journal && cluster.voters().all(|voter| voter.has_gauge(DAMAGED_GAUGE));
-        let is_known = cluster.voters().any(|it| it.metric(DAMAGED_GAUGE).is_some());
-        let leader = cluster.leader().filter(|_| is_known);
-        each(leader.into_iter(), |member| {
-            let text = "Every voter has a damaged data file. Only the backups or a WAL that reaches back to the \
-                        start of the cluster can still repair one, and until then no member can join.";
-            let finding = Finding::new(Severity::Error, &member.name, text)
-                .causes(Impact::Reduced, "No voter has an intact data file.")
-                .advise("Read the member's log, and go on only if it says that neither of them will do.")
-                .advise("Save the keys that you can still read first, because a stopped member may not serve again.")
-                .control(Action::Stop, "on every machine, starting with this member's")
-                .run(
-                    "mainstay recover --dry-run",
-                    "on this member's machine, to see what remains. See docs/runbooks/corruption.md",
-                );
-            is_everywhere.then_some(finding)
-        })
+        if cluster
+            .voters()
+            .all(|voter| voter.metric(DAMAGED_GAUGE).is_none())
+        {
+            return None;
+        }
+        let leader = cluster.leader()?;
+        if cluster.has_journal || !cluster.voters().all(|voter| voter.has_gauge(DAMAGED_GAUGE)) {
+            return Some(Vec::new());
+        }
+        let text = "Every voter has a damaged data file. Only the backups or a WAL that reaches back to the \
+                    start of the cluster can still repair one, and until then no member can join.";
+        let finding = Finding::new(Severity::Error, &leader.name, text)
+            .causes(Impact::Reduced, "No voter has an intact data file.")
+            .advise("Read the member's log, and go on only if it says that neither of them will do.")
+            .advise(
+                "Save the keys that you can still read first, because a stopped member may not serve again.",
+            )
+            .control(Action::Stop, "on every machine, starting with this member's")
+            .run(
+                "mainstay recover --dry-run",
+                "on this member's machine, to see what remains. See docs/runbooks/corruption.md",
+            );
+        Some(vec![finding])
     },
 };
 
-fn damaged(member: &Member) -> Option<Finding> {
+fn damaged_data_file(member: &Member) -> Option<Finding> {
+    if !member.has_gauge(DAMAGED_GAUGE) {
+        return None;
+    }
     let name = member.label();
     let (effect, impact, state) = match member.has_gauge("mainstay_sidelined") {
         true => ("it only votes", Impact::Reduced, "damaged, so it serves no data"),
@@ -73,12 +82,15 @@ fn damaged(member: &Member) -> Option<Finding> {
         )
         .advise("If that is only the quorum, a restart repairs it at once. Without a good copy, don't restart it, because it may not \
              serve again. See docs/runbooks/corruption.md.");
-    member.has_gauge(DAMAGED_GAUGE).then_some(finding)
+    Some(finding)
 }
 
 fn damaged_wal(member: &Member) -> Option<Finding> {
+    if !member.has_gauge("mainstay_wal_damaged") {
+        return None;
+    }
     let name = member.label();
-    if member.has_gauge("mainstay_wal_damaged") && member.has_gauge("mainstay_sidelined") {
+    if member.has_gauge("mainstay_sidelined") {
         let text =
             format!("Both the WAL and the data file of {name} are damaged, so it can't repair itself.");
         let finding = Finding::new(Severity::Error, &member.name, &text).causes(Impact::Reduced, text);
@@ -97,12 +109,16 @@ fn damaged_wal(member: &Member) -> Option<Finding> {
         .advise(
             "Don't restart it until then, because it wouldn't start again. See docs/runbooks/corruption.md.",
         );
-    member.has_gauge("mainstay_wal_damaged").then_some(finding)
+    Some(finding)
 }
 
 fn differs(member: &Member) -> Option<Finding> {
+    let is_outvoted = member.has_gauge("mainstay_outvoted");
+    if !is_outvoted && !member.has_gauge("mainstay_data_differs") {
+        return None;
+    }
     let name = member.label();
-    let (text, impact) = match member.has_gauge("mainstay_outvoted") {
+    let (text, impact) = match is_outvoted {
         true => (
             "has other data than most voters, so it serves no data",
             Impact::Reduced,
@@ -117,13 +133,16 @@ fn differs(member: &Member) -> Option<Finding> {
             "to see which members agree, and what differs",
         )
         .advise("The majority isn't always right. Follow docs/runbooks/corruption.md to choose and repair.");
-    (member.has_gauge("mainstay_outvoted") || member.has_gauge("mainstay_data_differs")).then_some(finding)
+    Some(finding)
 }
 
 fn repaired(member: &Member) -> Option<Finding> {
-    let file = match member.has_gauge("mainstay_data_file_repaired") {
-        true => "data file",
-        false => member.has_gauge("mainstay_wal_repairs_total").then_some("WAL")?,
+    let file = if member.has_gauge("mainstay_data_file_repaired") {
+        "data file"
+    } else if member.has_gauge("mainstay_wal_repairs_total") {
+        "WAL"
+    } else {
+        return None;
     };
     let text = format!(
         "{} has repaired its damaged {file}. Nothing was lost, but its disk may be failing.",

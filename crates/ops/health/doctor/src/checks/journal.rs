@@ -2,15 +2,19 @@
 //!
 //! Where possible, a check decides by the metrics, which every user may read, and only adds details from [`Journal`].
 
+use gocompat::format_size;
 use installation::Kind;
 
-use super::{Check, each, megabytes, milliseconds, quoted};
+use super::damage::DAMAGED_GAUGE;
+use super::{Check, each, milliseconds, quoted};
 use crate::facts::{Cluster, Found, Member, Silence};
 use crate::finding::{Action, Finding, Impact, Severity};
 use crate::host::{Journal, JournalHalt};
 use crate::metrics::Metrics;
 
 const STATUS: &str = "mainstay journal status";
+const IMPORT: &str = "mainstay journal import --replace --bump-revision 1000000000";
+const THEN_START: &str = "The members then exit, and must be started again";
 const WITH_SETTINGS: &str = "with the members' --journal flags or ETCD_JOURNAL variables";
 
 fn journal_of(member: &Member) -> Option<&Journal> {
@@ -58,17 +62,19 @@ fn halted(cluster: &Cluster, halt: Option<&JournalHalt>) -> Finding {
                 format!("{WITH_SETTINGS}, if you want to use this journal again as it is"),
             )
             .run("mainstay journal import --replace sealed.db", "afterwards"),
-        Some(JournalHalt::LostWrites { name, url }) if !name.is_empty() => rescue(finding(lost), cluster, name, url),
-        Some(JournalHalt::LostWrites { .. }) => finding(lost)
-            .advise(
-                "No running member has those writes. If a stopped one does, start it. Keep all data directories, including \
-                 the files that were set aside, and check whether your backups have more than the journal.",
-            )
-            .run("mainstay journal snapshot journal.db", format!("{WITH_SETTINGS}, only if you have to give the writes up"))
-            .run(
-                "mainstay journal import --replace --discard-writes --bump-revision 1000000000 journal.db",
-                "afterwards. The members then exit, and must be started again",
-            ),
+        Some(JournalHalt::LostWrites { name, .. }) if name.is_empty() => give_up(finding(lost).advise(
+            "No running member has those writes. If a stopped one does, start it. Keep all data directories, including \
+             the files that were set aside, and check whether your backups have more than the journal.",
+        )),
+        // Only a member with an intact file offers its URL.
+        Some(JournalHalt::LostWrites { name, url }) if url.is_empty() && is_damaged(cluster, name) => {
+            give_up(finding(lost).advise(format!(
+                "{name} has the lost writes, but its data file is damaged, so don't import that file. Keep all data \
+                 directories, start any stopped members, and check whether another member or your backups have more \
+                 than the journal."
+            )))
+        }
+        Some(JournalHalt::LostWrites { name, url }) => rescue(finding(lost), cluster, name, url),
         None => finding("")
             .advise("Keep the data directories of all members, because they may have the only copy of some writes.")
             .run(STATUS, format!("{WITH_SETTINGS}, to see the reason and the remedy")),
@@ -78,8 +84,6 @@ fn halted(cluster: &Cluster, halt: Option<&JournalHalt>) -> Finding {
 
 /// Adds the steps that make a new journal from the data of the member called `name`.
 fn rescue(finding: Finding, cluster: &Cluster, name: &str, url: &String) -> Finding {
-    let import = "mainstay journal import --replace --bump-revision 1000000000";
-    let then = "The members then exit, and must be started again";
     let finding = finding.advise(format!(
         "{name} has the lost writes. Don't delete its data directory or its pod, and don't roll out any changes. The \
          journal may have taken other writes since the loss. In that case, the import below refuses to discard them, \
@@ -95,9 +99,10 @@ fn rescue(finding: Finding, cluster: &Cluster, name: &str, url: &String) -> Find
             "ETCDCTL_ENDPOINTS={} etcdctl snapshot save rescue.db",
             quoted(url)
         );
-        return finding
-            .run(save, format!("saves the data of {name}"))
-            .run(format!("{import} rescue.db"), format!("{WITH_SETTINGS}. {then}"));
+        return finding.run(save, format!("saves the data of {name}")).run(
+            format!("{IMPORT} rescue.db"),
+            format!("{WITH_SETTINGS}. {THEN_START}"),
+        );
     }
     // All pods of a Deployment have the same data directory.
     let is_pod = matches!(
@@ -113,19 +118,35 @@ fn rescue(finding: Finding, cluster: &Cluster, name: &str, url: &String) -> Find
         None => ("DATA_DIR", "DATA_DIR is its --data-dir. "),
     };
     let finding = finding.run(
-        format!("{import} {}", quoted(&format!("{dir}/member/snap/db"))),
-        format!("on the machine or in the pod of {name}, {WITH_SETTINGS}. {hint}{then}"),
+        format!("{IMPORT} {}", quoted(&format!("{dir}/member/snap/db"))),
+        format!("on the machine or in the pod of {name}, {WITH_SETTINGS}. {hint}{THEN_START}"),
     );
     if !url.is_empty() {
         return finding;
     }
+    give_up(finding.advise(
+        "The process that had the lost writes hasn't responded, or its data file is damaged. If that file is lost for \
+         good, all that you can do is to give up those writes, and continue with what the journal has:",
+    ))
+}
+
+/// Whether the member called `name` has reported damage in its data file.
+fn is_damaged(cluster: &Cluster, name: &str) -> bool {
+    let mut namesakes = cluster.members.iter().filter(|member| member.name == name);
+    namesakes.any(|member| member.has_gauge(DAMAGED_GAUGE))
+}
+
+/// Adds the steps that make a new journal without the lost writes.
+fn give_up(finding: Finding) -> Finding {
     finding
-        .advise(
-            "The process that had the lost writes hasn't responded, or its data file is damaged. If that file is lost \
-             for good, all that you can do is to give up those writes, and continue with what the journal has:",
+        .run(
+            "mainstay journal snapshot journal.db",
+            format!("{WITH_SETTINGS}, only if you have to give the writes up"),
         )
-        .run("mainstay journal snapshot journal.db", WITH_SETTINGS)
-        .run(format!("{import} --discard-writes journal.db"), format!("{WITH_SETTINGS}. {then}"))
+        .run(
+            format!("{IMPORT} --discard-writes journal.db"),
+            format!("afterwards. {THEN_START}"),
+        )
 }
 
 pub(super) const CONNECTION: Check = Check {
@@ -260,7 +281,7 @@ pub(super) const SNAPSHOTS: Check = Check {
                 let text = format!(
                     "The journal has gained {} since its last snapshot, so its tables keep growing and new members \
                      start slowly.",
-                    megabytes(journal.log_bytes as f64)
+                    format_size(journal.log_bytes)
                 );
                 Finding::new(Severity::Warning, "", text)
                     .run("etcdctl endpoint status --cluster -w table", "shows the leader, which stores the snapshots")

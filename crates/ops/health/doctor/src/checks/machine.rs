@@ -1,6 +1,8 @@
 //! Checks of a member's machine: its file systems, resource limits and clock.
 
-use super::{Check, each, megabytes, on_hosts, quoted};
+use gocompat::format_size;
+
+use super::{Check, each, on_hosts, quoted};
 use crate::facts::Member;
 use crate::finding::{Action, Finding, Severity};
 use crate::host::FileSystem;
@@ -41,7 +43,7 @@ pub(super) const FREE: Check = Check {
                     let text = format!(
                         "{} has only {} free in {}, and will refuse writes when the disk is full.",
                         member.label(),
-                        megabytes(free as f64),
+                        format_size(free),
                         system.path
                     );
                     let finding = Finding::new(severity, &member.name, text);
@@ -50,7 +52,7 @@ pub(super) const FREE: Check = Check {
                         Some(bytes) => finding.advise(format!(
                             "{} of WAL segments are waiting to be archived. To free that space, repair the backup \
                              target or lower --backup-log-hold.",
-                            megabytes(bytes)
+                            format_size(bytes as u64)
                         )),
                         None => finding,
                     };
@@ -58,7 +60,7 @@ pub(super) const FREE: Check = Check {
                         format!("df -h {}", quoted(&system.path)),
                         format!(
                             "on its machine. Free up {} by deleting files outside the data directory",
-                            megabytes((wanted - free) as f64)
+                            format_size(wanted - free)
                         ),
                     )
                 })
@@ -108,14 +110,12 @@ pub(super) const MEMORY: Check = Check {
         each(cluster.hosts(), |(member, host)| {
             let memory = host.memory_bytes?;
             let severity = Severity::above(memory.percent()?, [80.0, 80.0, 95.0])?;
-            let used = memory.part as f64;
-            let limit = memory.total as f64;
             let text = format!(
                 "{}'s cgroup is using {} of its {} memory limit. The kernel will kill the member if it reaches the \
                  limit.",
                 member.label(),
-                megabytes(used),
-                megabytes(limit)
+                format_size(memory.part),
+                format_size(memory.total)
             );
             Some(Finding::new(severity, &member.name, text).control(
                 Action::Limit(format!("MemoryMax={}M", (memory.part >> 20) * 2)),

@@ -219,7 +219,7 @@ pub(super) const DATA_LOST: Check = Check {
         let stopped = cluster
             .members
             .iter()
-            .filter(|member| member.has_met_other_history)
+            .filter(|member| member.has_diverged)
             .map(|member| {
                 let name = member.label();
                 let text = format!(

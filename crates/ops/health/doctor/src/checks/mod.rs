@@ -434,10 +434,6 @@ fn url_of(member: &Member) -> String {
     )
 }
 
-fn megabytes(bytes: f64) -> String {
-    format!("{:.0} MiB", bytes / f64::from(1 << 20))
-}
-
 /// The command that lists a member's client connections on its machine.
 fn list_clients(member: &Member) -> String {
     let port = member

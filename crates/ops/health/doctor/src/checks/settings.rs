@@ -5,6 +5,7 @@ use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Severity};
 
 const QUOTA: &str = "quota-backend-bytes";
+const LIMITS_FILE: &str = "limits-file";
 const TIMING: &str = "Mismatched timeouts cause unnecessary elections.";
 const LIMIT: &str = "A request that one member accepts may be refused by another.";
 const HISTORY: &str = "How much history is kept depends on which member is the leader.";
@@ -20,7 +21,7 @@ const SHARED: [(&str, &str); 9] = [
     ("max-request-bytes", LIMIT),
     ("max-txn-ops", LIMIT),
     ("auto-compaction-retention", HISTORY),
-    ("limits-file", LIMIT),
+    (LIMITS_FILE, LIMIT),
     ("quota-guard", "The guard only acts if all voters have it on."),
     (
         "feature-gates",
@@ -51,12 +52,21 @@ pub(super) const DIFFER: Check = Check {
                     format!("--{flag} differs: {}. {cost}", list.join(", ")),
                 )
                 .control(Action::Settings, "on each machine, to find the setting")
-                .advise("Set the same value on all members, and restart them one at a time.")
+                .advise(remedy(flag))
             })
         });
         Some(findings.collect())
     },
 };
+
+fn remedy(flag: &str) -> &'static str {
+    match flag {
+        LIMITS_FILE => {
+            "Copy the same file to all members. They reload it while they run, unless they were started without this flag."
+        }
+        _ => "Set the same value on all members, and restart them one at a time.",
+    }
+}
 
 fn value(member: &Member, flag: &str) -> Option<String> {
     match flag {

@@ -1,9 +1,10 @@
 //! Checks of the data file's size: alarms, the quota, fragmentation and missing compactions.
 
 use api::etcdserverpb::AlarmType;
+use gocompat::format_size;
 use types::MemberId;
 
-use super::{Check, each, megabytes};
+use super::{Check, each};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
 
@@ -134,10 +135,6 @@ const PREVENT: &str = "To keep the database from filling up, set --auto-compacti
 
 /// Adds a step that names the largest prefixes, or a command that shows them if we don't know them.
 fn with_contents(finding: Finding, cluster: &Cluster) -> Finding {
-    let size = |bytes: u64| match bytes {
-        ..0x10_0000 => format!("{} KiB", bytes.div_ceil(1024)),
-        _ => megabytes(bytes as f64),
-    };
     let Some(space) = cluster.space.as_ref().filter(|space| !space.prefixes.is_empty()) else {
         return match cluster
             .members
@@ -154,12 +151,12 @@ fn with_contents(finding: Finding, cluster: &Cluster) -> Finding {
     let largest: Vec<String> = space
         .prefixes
         .iter()
-        .map(|(prefix, bytes)| format!("{prefix} ({})", size(*bytes)))
+        .map(|(prefix, bytes)| format!("{prefix} ({})", format_size(*bytes)))
         .collect();
     finding.advise(format!(
         "The largest prefixes are {}. A compaction frees about {}.",
         largest.join(", "),
-        size(space.old_bytes)
+        format_size(space.old_bytes)
     ))
 }
 
@@ -188,7 +185,7 @@ pub(super) const QUOTA: Check = Check {
                 "{} uses {:.0} % of its {} quota. At 100 %, the cluster will refuse writes.",
                 member.label(),
                 share * 100.0,
-                megabytes(member.usage()?.quota_bytes? as f64),
+                format_size(member.usage()?.quota_bytes?),
             );
             let finding = match Finding::new(severity, &member.name, text) {
                 error if severity == Severity::Error => {
@@ -269,8 +266,8 @@ pub(super) const FRAGMENTED: Check = Check {
             (is_large && member.is_mainstay() != Some(true)).then(|| {
                 let text = format!(
                     "{} of the {} in {}'s data file are unused, and a defragmentation would free them.",
-                    megabytes(free as f64),
-                    megabytes(status.db_size as f64),
+                    format_size(free.unsigned_abs()),
+                    format_size(status.db_size.unsigned_abs()),
                     member.label()
                 );
                 Finding::new(Severity::Note, &member.name, text).run(

@@ -2,9 +2,10 @@
 //! replaced.
 
 use fence::{Reason, Rival};
+use types::Revision;
 
 use super::{Check, names, quoted, url_of};
-use crate::facts::{Cluster, Found, Member, RECOVERY_LEAP, Stranger};
+use crate::facts::{Cluster, ForeignMember, Found, Member, RECOVERY_LEAP, Stranger};
 use crate::finding::{Finding, Impact, Severity};
 
 pub(super) const SPLIT: Check = Check {
@@ -14,45 +15,47 @@ pub(super) const SPLIT: Check = Check {
     run: |cluster| {
         cluster.measured().next()?;
         // The members of one cluster all say the same, so one finding of each kind is enough.
-        let members = Vec::from_iter(cluster.members.iter().filter(|member| member.is_fenced()));
-        let summary = format!(
-            "{} {} writes, because another cluster may have taken over.",
-            names(members.iter().copied()),
-            if members.len() == 1 { "refuses" } else { "refuse" }
-        );
-        let explained = (cluster.hosts())
-            .find_map(|(member, host)| Some(fenced(member, host.rivals(), host.fenced_for?)));
-        let fenced = explained.or_else(|| {
-            let finding = Finding::new(Severity::Error, &members.first()?.name, &summary);
-            Some(finding.advise("Run 'mainstay doctor' as the root user to see the reason and your choices."))
-        });
-        let fenced = fenced.map(|finding| finding.causes(Impact::Reduced, summary));
         let rivals = cluster
             .hosts()
             .filter(|(_, host)| host.fenced_for.is_none())
-            .find_map(|(member, host)| has_rivals(cluster, member, host.rivals()));
-        // Only root learns about the other cluster, but the metrics say that there is one.
-        let is_reported = |member: &&Member| {
-            member
-                .metrics
-                .as_ref()
-                .is_some_and(|it| it.after.reports_error("split"))
-        };
-        let is_withheld = members.is_empty() && cluster.hosts().next().is_none();
-        let reported = cluster
-            .members
-            .iter()
-            .find(is_reported)
-            .filter(|_| is_withheld)
-            .map(|member| {
-                let text = format!("{} has found a separate cluster.", member.label());
-                Finding::new(Severity::Error, &member.name, &text)
-                    .causes(Impact::Reduced, text)
-                    .advise("Run 'mainstay doctor' as the root user to see both sides.")
-            });
-        Some(fenced.into_iter().chain(rivals).chain(reported).collect())
+            .find_map(|(member, host)| rivals_of(cluster, member, host.rivals()));
+        let findings = [fenced_members(cluster), rivals, withheld_rivals(cluster)];
+        Some(findings.into_iter().flatten().collect())
     },
 };
+
+fn fenced_members(cluster: &Cluster) -> Option<Finding> {
+    let members = Vec::from_iter(cluster.members.iter().filter(|member| member.is_fenced()));
+    let summary = format!(
+        "{} {} writes, because another cluster may have taken over.",
+        names(members.iter().copied()),
+        if members.len() == 1 { "refuses" } else { "refuse" }
+    );
+    for (member, host) in cluster.hosts() {
+        if let Some(reason) = host.fenced_for {
+            return Some(fenced(member, host.rivals(), reason).causes(Impact::Reduced, summary));
+        }
+    }
+    let finding = Finding::new(Severity::Error, &members.first()?.name, &summary)
+        .causes(Impact::Reduced, summary)
+        .advise("Run 'mainstay doctor' as the root user to see the reason and your choices.");
+    Some(finding)
+}
+
+/// Only root learns about another cluster, but the metrics tell everybody that there is one.
+fn withheld_rivals(cluster: &Cluster) -> Option<Finding> {
+    if cluster.hosts().next().is_some() || cluster.members.iter().any(Member::is_fenced) {
+        return None;
+    }
+    let (member, _) = cluster
+        .measured()
+        .find(|(_, metrics)| metrics.after.reports_error("split"))?;
+    let text = format!("{} has found a separate cluster.", member.label());
+    let finding = Finding::new(Severity::Error, &member.name, &text)
+        .causes(Impact::Reduced, text)
+        .advise("Run 'mainstay doctor' as the root user to see both sides.");
+    Some(finding)
+}
 
 pub(super) const ENDPOINTS: Check = Check {
     name: "endpoints",
@@ -70,90 +73,103 @@ pub(super) const ENDPOINTS: Check = Check {
 };
 
 fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Finding> {
-    let (name, voters, revision, accepts_writes) = match found {
+    let finding = match found {
         Found::Silent(..) => return None,
-        Found::OtherHistory {
-            name,
-            voters,
-            revision,
-            accepts_writes,
-        } => (name, *voters, revision, *accepts_writes),
+        Found::Foreign(other) => separate_clusters(cluster, url, other)?,
         Found::LeftOut(name) => {
             let text = format!(
                 "{name}, the member on this machine, does not respond, and the cluster does not list it."
             );
-            let finding = Finding::new(Severity::Error, name, text)
-                .causes(Impact::Reduced, format!("{name} is not a member."));
-            return Some(finding.run(
-                "mainstay rejoin",
-                "here, to bring it back, unless it is joining right now",
-            ));
+            Finding::new(Severity::Error, name, text)
+                .causes(Impact::Reduced, format!("{name} is not a member."))
+                .run(
+                    "mainstay rejoin",
+                    "here, to bring it back, unless it is joining right now",
+                )
         }
         // It is joining, has been removed and is about to exit, or can't join because the journal is halted.
         Found::Unlisted(_) if cluster.has_journal => {
             let text = format!("{url} has not joined the cluster.");
-            let finding = Finding::new(Severity::Warning, "", &text).causes(Impact::Reduced, text);
-            return Some(finding.advise("It does so by itself once it can write to the journal."));
+            Finding::new(Severity::Warning, "", &text)
+                .causes(Impact::Reduced, text)
+                .advise("It does so by itself once it can write to the journal.")
         }
         Found::Unlisted(id) => {
             let text =
                 format!("{url} leads to {id:x}, which is not a member of this cluster and was not checked.");
-            let summary = format!("{url} is not a member.");
-            let finding = Finding::new(Severity::Error, "", text).causes(Impact::Reduced, summary);
-            return Some(finding.advise(
-                "Take it out of your clients' endpoints, or run 'mainstay recover --dry-run' there.",
-            ));
+            Finding::new(Severity::Error, "", text)
+                .causes(Impact::Reduced, format!("{url} is not a member."))
+                .advise("Take it out of your clients' endpoints, or run 'mainstay recover --dry-run' there.")
         }
     };
+    Some(finding)
+}
+
+fn separate_clusters(cluster: &Cluster, url: &str, other: &ForeignMember) -> Option<Finding> {
     let (member, status) = cluster.running().next()?;
-    let text = format!(
-        "{} and {url} belong to different clusters{}. They are at the revisions {} and {revision}.",
-        member
-            .reached_at
-            .first()
-            .cloned()
-            .unwrap_or_else(|| member.label()),
-        if accepts_writes {
-            ", and each has a leader"
-        } else {
-            ""
-        },
-        status.header.map_or(0, |header| header.revision)
-    );
-    let impact = if accepts_writes {
-        Impact::Outage
-    } else {
-        Impact::Reduced
+    let revision = Revision(status.header.map_or(0, |header| header.revision));
+    let address = member
+        .reached_at
+        .first()
+        .cloned()
+        .unwrap_or_else(|| member.label());
+    let (impact, leaders) = match other.accepts_writes {
+        true => (Impact::Outage, ", and each has a leader"),
+        false => (Impact::Reduced, ""),
     };
+    let text = format!(
+        "{address} and {url} belong to different clusters{leaders}. They are at the revisions {revision} and {}.",
+        other.revision
+    );
     let finding = Finding::new(Severity::Error, "", text)
-        .causes(impact, format!("{url} belongs to a separate cluster."));
-    let finding = finding.advise(COMPARE);
+        .causes(impact, format!("{url} belongs to a separate cluster."))
+        .advise(COMPARE);
     if cluster.has_journal {
         return Some(finding);
     }
-    // The likelier choice is a cluster that was recovered from the other, and otherwise the larger one, unless the backups
-    // show that ours has started without its data.
+    Some(match likely_keeper(cluster, revision, other) {
+        Keeper::Ours => with_rejoin(finding, &other.name, &member.label(), &url_of(member)),
+        Keeper::Theirs => with_rejoin(finding, &member.label(), &other.name, &quoted(url)),
+        Keeper::Third => finding,
+    })
+}
+
+/// The cluster that the operator probably wants to keep.
+enum Keeper {
+    Ours,
+    Theirs,
+    /// One that is larger than both. The advice on every machine must lead to the same cluster.
+    Third,
+}
+
+/// Prefers a cluster that was recovered from the other, and otherwise the larger one, unless the backups show that ours
+/// has started without its data.
+fn likely_keeper(cluster: &Cluster, our_revision: Revision, other: &ForeignMember) -> Keeper {
+    let their_lead = other.revision.0.saturating_sub(our_revision.0);
+    let our_voters = cluster.voters().count();
+    let is_larger_than_both = |stranger: &Stranger| match &stranger.found {
+        Found::Foreign(third) => third.accepts_writes && third.voters > other.voters.max(our_voters),
+        _ => false,
+    };
+    if their_lead.saturating_abs() < RECOVERY_LEAP && cluster.strangers.iter().any(is_larger_than_both) {
+        return Keeper::Third;
+    }
+    if !other.accepts_writes || their_lead <= -RECOVERY_LEAP {
+        return Keeper::Ours;
+    }
     let mut earlier = cluster.hosts().flat_map(|(_, host)| &host.earlier_data);
     let has_lost_data = earlier.any(|data| data.is_recorded || data.is_refounded);
-    let lead = revision
-        .0
-        .saturating_sub(status.header.map_or(0, |header| header.revision));
-    let is_theirs = accepts_writes
-        && (lead > RECOVERY_LEAP
-            || lead > -RECOVERY_LEAP && (has_lost_data || voters > cluster.voters().count()));
-    // Among several clusters, the advice on every machine must lead to the same one.
-    let is_larger = |other: &Stranger| matches!(other.found, Found::OtherHistory { voters: more, accepts_writes: true, .. } if more > voters.max(cluster.voters().count()));
-    if lead.saturating_abs() < RECOVERY_LEAP && cluster.strangers.iter().any(is_larger) {
-        return Some(finding);
+    match their_lead > RECOVERY_LEAP || has_lost_data || other.voters > our_voters {
+        true => Keeper::Theirs,
+        false => Keeper::Ours,
     }
-    let (joiner, keeper, url) = match is_theirs {
-        true => (member.label(), name.clone(), quoted(url)),
-        false => (name.clone(), member.label(), url_of(member)),
-    };
-    Some(finding.run(
-        format!("mainstay rejoin {url}"),
+}
+
+fn with_rejoin(finding: Finding, joiner: &str, keeper: &str, keeper_url: &str) -> Finding {
+    finding.run(
+        format!("mainstay rejoin {keeper_url}"),
         format!("on the machine of {joiner} once you have stopped it, but only if {keeper} has the data that you want"),
-    ))
+    )
 }
 
 fn fenced(member: &Member, rivals: &[Rival], reason: Reason) -> Finding {
@@ -188,8 +204,10 @@ fn fenced(member: &Member, rivals: &[Rival], reason: Reason) -> Finding {
     )
 }
 
-fn has_rivals(cluster: &Cluster, member: &Member, rivals: &[Rival]) -> Option<Finding> {
-    rivals.first()?;
+fn rivals_of(cluster: &Cluster, member: &Member, rivals: &[Rival]) -> Option<Finding> {
+    if rivals.is_empty() {
+        return None;
+    }
     let names = Vec::from_iter(rivals.iter().map(|rival| rival.name.as_str())).join(" and ");
     let summary = match rivals.iter().any(|rival| rival.is_serving) {
         true => format!("A separate cluster accepts writes at {names}."),
@@ -227,22 +245,19 @@ const COMPARE: &str = "Each cluster may have writes that the other lacks, whatev
 
 /// Says where each side stands, as sentences with a leading space.
 fn positions(member: &Member, rivals: &[Rival]) -> String {
-    let own = member.status.as_ref().and_then(|status| status.header);
-    let own = own.map(|header| format!(" {} is at revision {}.", member.label(), header.revision));
-    let describe = |rival: &Rival| {
-        format!(
-            " {} is in the cluster {:x}{}{}.",
-            rival.name,
-            rival.cluster_id,
-            rival
-                .revision
-                .map_or(String::new(), |revision| format!(" at revision {revision}")),
-            if rival.is_serving {
-                ", and accepts writes"
-            } else {
-                ""
-            }
-        )
-    };
-    own.into_iter().chain(rivals.iter().map(describe)).collect()
+    let mut text = String::new();
+    if let Some(header) = member.status.as_ref().and_then(|status| status.header) {
+        text += &format!(" {} is at revision {}.", member.label(), header.revision);
+    }
+    for rival in rivals {
+        text += &format!(" {} is in the cluster {:x}", rival.name, rival.cluster_id);
+        if let Some(revision) = rival.revision {
+            text += &format!(" at revision {revision}");
+        }
+        if rival.is_serving {
+            text += ", and accepts writes";
+        }
+        text += ".";
+    }
+    text
 }

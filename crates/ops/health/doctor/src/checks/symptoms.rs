@@ -1,8 +1,8 @@
 //! Checks for things that keep failing, whatever the cause. Most other checks look for causes, and so miss any that is new.
 
-use super::Check;
+use super::{Check, each};
 use crate::finding::{Action, Finding, Impact, Severity};
-use crate::metrics::value_of;
+use crate::metrics::{Window, value_of};
 
 /// The values of `mainstay_requests_failing`.
 const FAILED_ONCE: f64 = 1.0;
@@ -14,30 +14,31 @@ pub(super) const REQUESTS: Check = Check {
             last of them has failed. Errors that a client has brought on itself don't count. The finding ends 30 seconds \
             after the last failure, or sooner if such requests succeed again.",
     run: |cluster| {
-        cluster.measured().next()?;
-        let findings = cluster.measured().filter_map(|(member, metrics)| {
-            let kinds = |state: f64| {
-                let samples = metrics.after.samples("mainstay_requests_failing").iter();
-                let found = samples.filter(|(_, value)| *value == state);
-                let names = Vec::from_iter(found.filter_map(|(labels, _)| value_of(labels, "kind")));
-                (!names.is_empty()).then(|| names.join(" and "))
-            };
+        each(cluster.measured(), |(member, metrics)| {
             let name = member.label();
-            let finding = if let Some(kinds) = kinds(KEEP_FAILING) {
+            let finding = if let Some(kinds) = kinds_in_state(metrics, KEEP_FAILING) {
                 let text = format!("The {kinds} of clients of {name} keep failing.");
                 Finding::new(Severity::Error, &member.name, &text).causes(Impact::Reduced, text)
             } else {
-                let text = format!("The latest {} through {name} have failed.", kinds(FAILED_ONCE)?);
+                let kinds = kinds_in_state(metrics, FAILED_ONCE)?;
+                let text = format!("The latest {kinds} through {name} have failed.");
                 Finding::new(Severity::Warning, &member.name, text)
             };
             Some(finding.control(Action::Log("warn|error"), "on its machine, to see the errors").advise(
                 "If no other finding explains this, check that the member can resolve and reach the leader's peer URL. If \
                  small writes work, compare the MTUs of the machines.",
             ))
-        });
-        Some(findings.collect())
+        })
     },
 };
+
+/// Names the kinds of request that are in this state, as in "reads and writes". `None` if there are none.
+fn kinds_in_state(metrics: &Window, state: f64) -> Option<String> {
+    let samples = metrics.after.samples("mainstay_requests_failing").iter();
+    let found = samples.filter(|(_, value)| *value == state);
+    let names = Vec::from_iter(found.filter_map(|(labels, _)| value_of(labels, "kind")));
+    (!names.is_empty()).then(|| names.join(" and "))
+}
 
 pub(super) const JOBS: Check = Check {
     name: "job-failing",

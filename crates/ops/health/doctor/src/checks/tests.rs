@@ -203,12 +203,12 @@ fn add_stranger(cluster: &mut Cluster, accepts_writes: bool) {
     let revision = Revision(5);
     cluster.strangers.push(Stranger {
         url: "https://other:2379".into(),
-        found: Found::OtherHistory {
+        found: Found::Foreign(crate::ForeignMember {
             name: "other".into(),
             voters: 1,
             revision,
             accepts_writes,
-        },
+        }),
     });
 }
 
@@ -677,7 +677,7 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
         c.members.truncate(2)
     }),
     ("data-lost", Severity::Error, "m3 has stopped", |c| {
-        (c.members[2].status, c.members[2].has_met_other_history) = (None, true)
+        (c.members[2].status, c.members[2].has_diverged) = (None, true)
     }),
     ("backup-ahead", Severity::Warning, "at revision 99", |c| {
         with_earlier_data(c, 99, false);

@@ -74,7 +74,7 @@ pub(super) async fn cluster(
     if let Some(member) = silent {
         installed::note_if_unlisted(&mut cluster, member);
     }
-    installed::note_other_history(&mut cluster);
+    installed::note_divergence(&mut cluster);
     Ok((context, cluster))
 }
 

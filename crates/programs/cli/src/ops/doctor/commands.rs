@@ -1,6 +1,9 @@
 //! Adapts the commands that findings suggest, so that the operator can paste them into the shell that ran `doctor`.
 
+use std::ffi::OsString;
+
 use client::Identity;
+use doctor::Finding;
 use installation::quote;
 
 use crate::context::Context;
@@ -20,7 +23,7 @@ const CONNECTION_FLAGS: [&str; 9] = [
 ];
 
 /// Adapts a suggested command so that the operator can paste it. `etcdctl` is replaced with the program name that the
-/// operator typed, and the operator's connection settings are added.
+/// operator typed, and the operator's connection settings are added unless the environment already has them.
 pub(super) fn complete(context: &Context, command: &str) -> String {
     let typed = quote(&std::env::args().next().unwrap_or_default());
     let is_mainstay = context.program.is_ours();
@@ -52,29 +55,39 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
         if value.is_empty() {
             continue;
         }
-        let value = quote(&value);
-        // If the operator gave this setting as an environment variable, set the same variable in the suggested command.
-        // A flag would conflict with the variable if that is still set. We can't leave the setting out either, because
-        // the variable may have been set only for the `doctor` command.
-        let variable = format!("ETCDCTL_{}", name.to_uppercase().replace('-', "_"));
-        match is_set(&variable) {
-            true => variables += &format!("{variable}={value} "),
-            false => flags += &format!(" --{name}={value}"),
+        let variable = variable_of(name);
+        match value_of(&variable) {
+            Some(inherited) if inherited == *value => {}
+            // A flag would conflict with the variable.
+            Some(_) => variables += &format!("{variable}={} ", quote(&value)),
+            None => flags += &format!(" --{name}={}", quote(&value)),
         }
     }
-    match &context.identity {
-        // `ETCDCTL_USER` may contain the password too, which we must not print. So the suggested command reuses the
-        // variable if it is still set, and falls back to just the user name.
-        Some(Identity::User(name, _)) if is_set("ETCDCTL_USER") => {
-            variables += &format!("ETCDCTL_USER=${{ETCDCTL_USER:-{}}} ", quote(name))
-        }
-        Some(Identity::User(name, _)) => flags += &format!(" --user={}", quote(name)),
-        _ => {}
+    if let Some(Identity::User(name, _)) = &context.identity
+        && value_of("ETCDCTL_USER").is_none()
+    {
+        flags += &format!(" --user={}", quote(name));
     }
     let subcommand = if is_mainstay { " ctl" } else { "" };
     format!("{variables}{typed}{subcommand} {rest}{flags}")
 }
 
-fn is_set(variable: &str) -> bool {
-    std::env::var_os(variable).is_some_and(|value| !value.is_empty())
+/// Names the variables that the suggested commands rely on. We can't tell whether they are exported or were set for this
+/// one run, and without them a command could reach another cluster.
+pub(super) fn print_needed_variables(findings: &[Finding]) {
+    let mut steps = findings.iter().flat_map(|finding| &finding.steps);
+    let has_commands = steps.any(|step| !step.command.is_empty());
+    let variables = CONNECTION_FLAGS.into_iter().chain(["user"]).map(variable_of);
+    let needed = Vec::from_iter(variables.filter(|variable| value_of(variable).is_some()));
+    if has_commands && !needed.is_empty() {
+        say!("Run the commands below with the same {}.\n", needed.join(", "));
+    }
+}
+
+fn variable_of(flag: &str) -> String {
+    format!("ETCDCTL_{}", flag.to_uppercase().replace('-', "_"))
+}
+
+fn value_of(variable: &str) -> Option<OsString> {
+    std::env::var_os(variable).filter(|value| !value.is_empty())
 }

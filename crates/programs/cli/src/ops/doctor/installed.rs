@@ -116,7 +116,7 @@ pub(crate) fn with_certificates(context: &Context, endpoint: &str) -> Context {
 }
 
 pub(crate) fn has_tls_flags(context: &Context) -> bool {
-    ["cert", "cacert", "insecure-skip-tls-verify"]
+    ["cert", "key", "cacert", "insecure-skip-tls-verify"]
         .iter()
         .any(|flag| context.parsed.given(flag))
 }
@@ -199,7 +199,7 @@ fn is_installed(member: &doctor::Member, config: &Config) -> bool {
 
 /// Records whether the member installed on this machine has stopped itself because the other members lost data that it
 /// still has. We can only learn this from a marker file in its data directory.
-pub(super) fn note_other_history(cluster: &mut Cluster) {
+pub(super) fn note_divergence(cluster: &mut Cluster) {
     let mut stopped = cluster
         .members
         .iter_mut()
@@ -211,7 +211,7 @@ pub(super) fn note_other_history(cluster: &mut Cluster) {
         && recovery::check::has_met_other_history(&config.data_dir)
     {
         for member in stopped {
-            member.has_met_other_history = is_installed(member, &config);
+            member.has_diverged = is_installed(member, &config);
         }
     }
 }

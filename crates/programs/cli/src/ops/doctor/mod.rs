@@ -293,6 +293,7 @@ fn note_skipped_endpoints(cluster: &Cluster) {
 }
 
 fn print_findings(findings: &[Finding]) {
+    commands::print_needed_variables(findings);
     for finding in findings {
         let style = match finding.severity {
             Severity::Error => BAD,

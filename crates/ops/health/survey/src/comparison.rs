@@ -13,6 +13,9 @@ use crate::Options;
 use crate::contact::Contact;
 use crate::error::{Error, within};
 
+/// Leaves either end of a key range open.
+const UNBOUNDED: &[u8] = &[0];
+/// How many keys we read from a member at once.
 const PAGE_KEYS: i64 = 200;
 /// How long a member may take to read all its data, unless the command has a longer timeout.
 const READ_ALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -31,51 +34,42 @@ pub(crate) async fn find_revision_drop(contacts: &[&Contact]) -> Option<[(Member
         let Ok(header) = contact.read_linearizably().await else {
             continue;
         };
-        let read = (MemberId(header.member_id), Revision(header.revision));
-        if let Some(higher) = previous.replace(read).filter(|(_, revision)| *revision > read.1) {
-            return Some([higher, read]);
+        let revision = Revision(header.revision);
+        let read = (MemberId(header.member_id), revision);
+        if let Some(earlier @ (_, earlier_revision)) = previous
+            && earlier_revision > revision
+        {
+            return Some([earlier, read]);
         }
+        previous = Some(read);
     }
     None
 }
 
 /// Has the members compare their digests. If any of them can't take part, we compare etcd's hashes too.
 pub(crate) async fn compare_data(options: &Options, contacts: &mut [Contact], cluster: &mut Cluster) {
-    let running = |cluster: &Cluster| {
-        Vec::from_iter(
-            cluster
-                .members
-                .iter()
-                .filter(|it| it.status.is_some())
-                .map(|it| it.id),
-        )
-    };
-    if running(cluster).len() < 2 {
+    let running = cluster.members.iter().filter(|member| member.status.is_some());
+    let running = Vec::from_iter(running.map(|member| member.id));
+    if running.len() < 2 {
         return;
     }
     collect_digests(options, contacts, cluster).await;
-    if running(cluster)
-        .iter()
-        .any(|id| !cluster.digests.contains_key(id))
-    {
+    if running.iter().any(|id| !cluster.digests.contains_key(id)) {
         collect_hashes(options, contacts, cluster).await;
+        discard_incomparable_hashes(cluster);
     }
-    let voters = cluster.members.iter().filter(|member| !member.awaits_promotion());
-    let digests = voters.clone().filter_map(|it| {
-        let digest = cluster.digests.get(&it.id)?;
-        Some((it.id, digest.revision, digest.keys))
-    });
-    let hashes = voters.filter_map(|it| Some((it.id, it.hash?.revision.0, it.hash?.hash)));
-    if let Some(pair) = differing_pair(contacts, digests).or_else(|| differing_pair(contacts, hashes)) {
-        for (at, _) in pair {
-            drop(tokio::time::timeout(options.timeout, contacts[at].log_in(options)).await);
-        }
-        match differing_keys(options, pair.map(|(at, revision)| (&contacts[at], revision))).await {
-            Ok(keys) => cluster.differing_keys = Some(keys),
-            Err(error) => cluster
-                .obstacles
-                .push(format!("The keys that differ could not be listed: {error}.")),
-        }
+    let Some(sides) = differing_sides(contacts, cluster) else {
+        return;
+    };
+    for side in sides {
+        // If the login fails, the reads will say so.
+        let _ = tokio::time::timeout(options.timeout, contacts[side.contact].log_in(options)).await;
+    }
+    match differing_keys(options, contacts, sides).await {
+        Ok(keys) => cluster.differing_keys = Some(keys),
+        Err(error) => cluster
+            .obstacles
+            .push(format!("The keys that differ could not be listed: {error}.")),
     }
 }
 
@@ -90,11 +84,11 @@ async fn collect_digests(options: &Options, contacts: &mut [Contact], cluster: &
     // Version 1.2 has neither digests nor this metric.
     let is_expected =
         |member: &doctor::Member| member.status.is_some() && member.metric("mainstay_sidelined").is_some();
-    let expected = cluster.members.iter().filter(|member| is_expected(member));
-    let asked = expected
-        .clone()
-        .max_by_key(|member| member.can_read)
-        .filter(|_| expected.count() > 1);
+    let expected = Vec::from_iter(cluster.members.iter().filter(|member| is_expected(member)));
+    if expected.len() < 2 {
+        return;
+    }
+    let asked = expected.iter().max_by_key(|member| member.can_read);
     let Some(at) = asked.and_then(|member| contact_of(contacts, member.id)) else {
         return;
     };
@@ -146,38 +140,45 @@ async fn collect_hashes(options: &Options, contacts: &mut [Contact], cluster: &m
         let Some(contact) = contact_of(contacts, member.id).map(|at| &mut contacts[at]) else {
             continue;
         };
-        let hash = within(options.timeout.max(READ_ALL_TIMEOUT), async {
-            contact.log_in(options).await;
-            let contact = &*contact;
-            let hash_at = async |revision| {
-                let request = pb::HashKvRequest { revision };
-                (contact.ask::<pb::HashKvResponse>("Maintenance/HashKV", &request, false)).await
-            };
-            // For the revision of a compaction, a member answers with its hash from before that compaction, unless it
-            // has restarted since. So we ask an idle cluster for its newest hash instead.
-            if is_idle {
-                let newest = hash_at(0).await?;
-                if newest.header.is_some_and(|header| header.revision == revision) {
-                    return Ok(newest);
-                }
-            }
-            hash_at(revision).await
-        });
-        match hash.await {
-            Ok(hash) => {
+        let hash = ask_for_hash(options, contact, Revision(revision), is_idle);
+        match within(options.timeout.max(READ_ALL_TIMEOUT), hash).await {
+            Ok(response) => {
                 member.hash = Some(Hash {
                     revision: Revision(revision),
-                    compact_revision: Revision(hash.compact_revision),
-                    hash: hash.hash,
-                })
+                    compact_revision: Revision(response.compact_revision),
+                    hash: response.hash,
+                });
             }
-            Err(error) => drop(
-                member
-                    .obstacle
-                    .get_or_insert(format!("its data could not be hashed: {}", error)),
-            ),
+            Err(error) => {
+                let text = format!("its data could not be hashed: {error}");
+                member.obstacle.get_or_insert(text);
+            }
         }
     }
+}
+
+async fn ask_for_hash(
+    options: &Options,
+    contact: &mut Contact,
+    revision: Revision,
+    is_idle: bool,
+) -> Result<pb::HashKvResponse, Error> {
+    contact.log_in(options).await;
+    // For the revision of a compaction, a member answers with its hash from before that compaction, unless it has
+    // restarted since. So we ask an idle cluster for its newest hash instead.
+    if is_idle {
+        let request = pb::HashKvRequest::default();
+        let newest: pb::HashKvResponse = contact.ask("Maintenance/HashKV", &request, false).await?;
+        if newest.header.is_some_and(|header| header.revision == revision.0) {
+            return Ok(newest);
+        }
+    }
+    let request = pb::HashKvRequest { revision: revision.0 };
+    contact.ask("Maintenance/HashKV", &request, false).await
+}
+
+/// A hash covers the revisions since the last compaction, so it differs between members that have compacted differently.
+fn discard_incomparable_hashes(cluster: &mut Cluster) {
     let compacted: BTreeSet<Revision> = cluster
         .members
         .iter()
@@ -192,52 +193,94 @@ async fn collect_hashes(options: &Options, contacts: &mut [Contact], cluster: &m
     }
 }
 
-/// Takes members with a revision and a hash of their keys. Returns the contacts and revisions of two that differ.
-fn differing_pair(
-    contacts: &[Contact],
-    hashed: impl Iterator<Item = (MemberId, i64, u32)>,
-) -> Option<[(usize, i64); 2]> {
-    let mut hashed =
-        hashed.filter_map(|(id, revision, hash)| Some(((contact_of(contacts, id)?, revision), hash)));
-    let (one, hash) = hashed.next()?;
-    Some([one, hashed.find(|(_, other)| *other != hash)?.0])
+/// One member in a comparison.
+#[derive(Clone, Copy)]
+struct Side {
+    /// Its position among the contacts.
+    contact: usize,
+    revision: Revision,
+    /// The hash of its keys at that revision.
+    hash: u32,
+}
+
+/// Finds two members whose keys differ. A digest can't be compared with one of etcd's hashes.
+fn differing_sides(contacts: &[Contact], cluster: &Cluster) -> Option<[Side; 2]> {
+    let mut by_digest = Vec::new();
+    let mut by_hash = Vec::new();
+    for member in cluster.members.iter().filter(|member| !member.awaits_promotion()) {
+        let Some(contact) = contact_of(contacts, member.id) else {
+            continue;
+        };
+        if let Some(digest) = cluster.digests.get(&member.id) {
+            by_digest.push(Side {
+                contact,
+                revision: Revision(digest.revision),
+                hash: digest.keys,
+            });
+        }
+        if let Some(Hash { revision, hash, .. }) = member.hash {
+            by_hash.push(Side {
+                contact,
+                revision,
+                hash,
+            });
+        }
+    }
+    differing_pair(&by_digest).or_else(|| differing_pair(&by_hash))
+}
+
+fn differing_pair(sides: &[Side]) -> Option<[Side; 2]> {
+    let first = sides.first()?;
+    let other = sides.iter().find(|side| side.hash != first.hash)?;
+    Some([*first, *other])
 }
 
 /// Reads both members at their revisions, until one more than [`DIFFERING_KEYS_MAX`] keys have turned out to differ.
-async fn differing_keys(options: &Options, pair: [(&Contact, i64); 2]) -> Result<Vec<Vec<u8>>, Error> {
-    let mut request = pb::RangeRequest {
-        key: Bytes::from_static(&[0]),
-        range_end: Bytes::from_static(&[0]),
+async fn differing_keys(
+    options: &Options,
+    contacts: &[Contact],
+    [left, right]: [Side; 2],
+) -> Result<Vec<Vec<u8>>, Error> {
+    let mut from = Bytes::from_static(UNBOUNDED);
+    let mut keys = BTreeSet::new();
+    while keys.len() <= DIFFERING_KEYS_MAX {
+        let left = read_page(options, &contacts[left.contact], left.revision, &from).await?;
+        let right = read_page(options, &contacts[right.contact], right.revision, &from).await?;
+        // The pages may end at different keys, and we can only judge the range that both cover.
+        let unfinished = [&left, &right].into_iter().filter(|page| page.more);
+        let last = unfinished.filter_map(|page| Some(&page.kvs.last()?.key)).min();
+        for (one, other) in [(&left, &right), (&right, &left)] {
+            for pair in &one.kvs {
+                let is_covered = last.is_none_or(|last| pair.key <= last);
+                if is_covered && !other.kvs.contains(pair) {
+                    keys.insert(pair.key.to_vec());
+                }
+            }
+        }
+        let Some(last) = last else { break };
+        // The next possible key.
+        from = [last, &[0][..]].concat().into();
+    }
+    Ok(Vec::from_iter(keys))
+}
+
+async fn read_page(
+    options: &Options,
+    contact: &Contact,
+    revision: Revision,
+    from: &Bytes,
+) -> Result<pb::RangeResponse, Error> {
+    let request = pb::RangeRequest {
+        key: from.clone(),
+        range_end: Bytes::from_static(UNBOUNDED),
+        revision: revision.0,
         limit: PAGE_KEYS,
         serializable: true,
         ..pb::RangeRequest::default()
     };
-    let mut keys = BTreeSet::new();
-    while keys.len() <= DIFFERING_KEYS_MAX {
-        let page = async |(contact, revision): (&Contact, i64)| {
-            let request = pb::RangeRequest {
-                revision,
-                ..request.clone()
-            };
-            within(
-                options.timeout,
-                contact.ask_with::<pb::RangeResponse>("KV/Range", &request, Some(COMPARE)),
-            )
-            .await
-        };
-        let pages = [page(pair[0]).await?, page(pair[1]).await?];
-        let unfinished = pages.iter().filter(|page| page.more);
-        let last = unfinished.filter_map(|page| Some(&page.kvs.last()?.key)).min();
-        for (one, other) in [(&pages[0], &pages[1]), (&pages[1], &pages[0])] {
-            let on_both = one
-                .kvs
-                .iter()
-                .filter(|pair| last.is_none_or(|last| pair.key <= last));
-            let differing = on_both.filter(|pair| !other.kvs.contains(pair));
-            keys.extend(differing.map(|pair| pair.key.to_vec()));
-        }
-        let Some(last) = last else { break };
-        request.key = [last, &[0][..]].concat().into();
-    }
-    Ok(Vec::from_iter(keys))
+    within(
+        options.timeout,
+        contact.ask_with("KV/Range", &request, Some(COMPARE)),
+    )
+    .await
 }

@@ -104,7 +104,7 @@ pub fn authorization(identity: &Identity) -> String {
 }
 
 impl Contact {
-    /// Returns proof that the two members have different histories.
+    /// Returns proof that the two members belong to separate clusters.
     pub(crate) fn difference(&self, other: &Contact) -> Option<Difference> {
         self.position()?.difference(&other.position()?)
     }

@@ -12,12 +12,14 @@ use types::MemberId;
 use crate::comparison::{compare_data, find_revision_drop};
 use crate::contact::{self, Contact};
 use crate::error::{Error, within};
+use crate::patience::Patience;
 use crate::sweep::Sweep;
 use crate::{Options, pages};
 
 /// How long we observe the members' metrics during an outage, when the operator is in a hurry. This is just long enough
 /// for a running member's heartbeats to show up in the metrics.
 pub const SHORT_WINDOW: Duration = Duration::from_secs(1);
+
 /// How much a survey finds out.
 #[derive(Clone, Copy)]
 pub enum Depth<'a> {
@@ -41,120 +43,169 @@ impl Sweep {
     /// # Errors
     /// If no member has responded.
     pub async fn examine(mut self, options: &Options, depth: Depth<'_>) -> Result<Cluster, Error> {
-        let (mut cluster, contacts) = self.identify(options)?;
-        examine(options, &mut cluster, contacts, self.began, depth).await;
+        let (mut cluster, mut contacts) = self.identify(options)?;
+        let schedule = Schedule::begin(Patience(options.patience), self.began, depth, &cluster);
+        let observed = contacts
+            .iter_mut()
+            .map(|contact| observe(options, contact, schedule));
+        let observations = join_all(observed).await;
+        add_observations(&mut cluster, &contacts, &observations);
+        add_usage(&mut cluster, &contacts);
+        let has_quorum = observations.iter().any(|seen| seen.can_read);
+        judge_silent_members(&mut cluster, &contacts, has_quorum);
+        let limit = schedule.patience.for_knock();
+        join_all(
+            cluster
+                .members
+                .iter_mut()
+                .map(|member| knock_if_silent(member, limit)),
+        )
+        .await;
+
+        if let Depth::Full { compares_data, .. } = depth {
+            ask_for_more(options, &mut cluster, &mut contacts, &observations, schedule).await;
+            let mut limit = schedule.request_limit();
+            if compares_data {
+                compare_data(options, &mut contacts, &mut cluster).await;
+                limit = options.timeout;
+            }
+            let readable = readable(&contacts, &observations);
+            cluster.revision_drop = timeout(limit, find_revision_drop(&readable)).await.ok().flatten();
+        }
+        if cluster.alarms.is_none() {
+            cluster.alarms = alarms_without_quorum(options, &contacts, schedule).await;
+        }
+        cluster.members.iter_mut().for_each(note_missing_facts);
         Ok(cluster)
     }
 }
 
-async fn examine(
-    options: &Options,
-    cluster: &mut Cluster,
-    mut contacts: Vec<Contact>,
-    start: Instant,
-    depth: Depth<'_>,
-) {
-    let patience = options.patience;
-    let has_leader = cluster
-        .voters()
-        .any(|member| member.status.as_ref().is_some_and(|status| status.leader != 0));
-    let has_alarm = cluster.alarms.as_ref().is_some_and(|alarms| !alarms.is_empty());
-    let is_whole = cluster
-        .members
-        .iter()
-        .all(|member| member.status.is_some() || member.name.is_empty());
-    // All remaining requests share one deadline, so that the timeouts of hanging members don't add up.
-    let (window, deadline) = match depth {
-        Depth::Glance => (Duration::ZERO, start + patience * 5 / 4),
-        Depth::Full { window, announce, .. } => {
-            let window = match has_leader && is_whole && !has_alarm && !cluster.may_lack_members {
-                true => window,
-                false => SHORT_WINDOW,
-            };
-            announce(window);
-            (window, start + window.saturating_sub(SHORT_WINDOW) + patience * 2)
+/// The timing of this phase. All requests share one deadline, so that the timeouts of hanging members don't add up.
+#[derive(Clone, Copy)]
+struct Schedule {
+    patience: Patience,
+    /// When the metrics are read for the second time.
+    window_end: Instant,
+    deadline: Instant,
+}
+
+impl Schedule {
+    /// Chooses the window of a survey that began at `start`, and announces it.
+    fn begin(patience: Patience, start: Instant, depth: Depth<'_>, cluster: &Cluster) -> Schedule {
+        match depth {
+            Depth::Glance => Schedule {
+                patience,
+                window_end: start,
+                deadline: start + patience.for_glance(),
+            },
+            Depth::Full { window, announce, .. } => {
+                let window = if looks_healthy(cluster) {
+                    window
+                } else {
+                    SHORT_WINDOW
+                };
+                announce(window);
+                Schedule {
+                    patience,
+                    window_end: start + window,
+                    deadline: start + window.saturating_sub(SHORT_WINDOW) + patience.for_full_survey(),
+                }
+            }
         }
-    };
-    let limited = |wanted: Duration| {
-        wanted.min(
-            deadline
-                .saturating_duration_since(Instant::now())
-                .max(patience / 4),
-        )
-    };
-    let observed = contacts
-        .iter_mut()
-        .map(|contact| observe(options, contact, start + window, patience, &limited));
-    let observations = join_all(observed).await;
-    let has_quorum = observations.iter().any(|seen| seen.can_read);
-    for (contact, seen) in contacts.iter().zip(&observations) {
+    }
+
+    /// Shortens a timeout to meet the deadline, but always leaves a healthy member enough time to respond.
+    fn limit(self, wanted: Duration) -> Duration {
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        wanted.min(left.max(self.patience.for_quick_request()))
+    }
+
+    fn request_limit(self) -> Duration {
+        self.limit(self.patience.for_request())
+    }
+}
+
+fn looks_healthy(cluster: &Cluster) -> bool {
+    let mut statuses = cluster.voters().filter_map(|member| member.status.as_ref());
+    let has_leader = statuses.any(|status| status.leader != 0);
+    let has_alarm = cluster.alarms.as_ref().is_some_and(|alarms| !alarms.is_empty());
+    let mut started = cluster.members.iter().filter(|member| !member.name.is_empty());
+    let is_whole = !cluster.may_lack_members && started.all(|member| member.status.is_some());
+    has_leader && is_whole && !has_alarm
+}
+
+fn add_observations(cluster: &mut Cluster, contacts: &[Contact], observations: &[Observation]) {
+    assert_eq!(
+        contacts.len(),
+        observations.len(),
+        "each contact is observed once"
+    );
+    for (contact, seen) in contacts.iter().zip(observations) {
         // Take the leader's commit index from its metrics. They were read after a linearizable read, which in turn came
         // after all our status requests. Raft therefore guarantees that this index is at least as high as the commit
         // index in any member's status.
-        let commit = seen
-            .after
-            .as_ref()
-            .ok()
-            .filter(|_| seen.can_read)
-            .and_then(Metrics::leader_commit);
-        cluster.leader_commit = cluster.leader_commit.max(commit);
+        if seen.can_read
+            && let Ok(metrics) = &seen.after
+        {
+            cluster.leader_commit = cluster.leader_commit.max(metrics.leader_commit());
+        }
         if let Some(member) = cluster.members.iter_mut().find(|member| member.id == contact.id) {
             add_facts(member, contact, seen);
         }
     }
+}
+
+/// Adds the largest prefixes and the use of the limits.
+fn add_usage(cluster: &mut Cluster, contacts: &[Contact]) {
     cluster.space = contacts
         .iter()
         .find_map(|contact| contact.facts.as_ref()?.space.clone());
     // A member may have been reached at several URLs, and its refusals must count only once.
-    let by_member = BTreeMap::from_iter(
-        contacts
-            .iter()
-            .filter_map(|contact| Some((contact.id, contact.facts.as_ref()?))),
-    );
-    cluster.limits = limits::merge(by_member.into_values().flat_map(|facts| facts.limits.clone()));
-    judge_silent_members(cluster, &contacts, has_quorum);
-    let unanswered = cluster
-        .members
-        .iter_mut()
-        .filter(|it| it.is_connected && it.silence == Silence::TimedOut);
-    join_all(unanswered.map(|member| knock(member, patience / 8))).await;
-    if let Depth::Full { compares_data, .. } = depth {
-        ask_for_more(options, cluster, &mut contacts, &observations, &limited).await;
-        if compares_data {
-            compare_data(options, &mut contacts, cluster).await;
+    let mut by_member = BTreeMap::new();
+    for contact in contacts {
+        if let Some(facts) = &contact.facts {
+            by_member.insert(contact.id, &facts.limits);
         }
-        let readable = contacts
-            .iter()
-            .zip(&observations)
-            .filter(|(_, seen)| seen.can_read);
-        let readable = Vec::from_iter(readable.map(|(contact, _)| contact));
-        let limit = if compares_data {
-            options.timeout
-        } else {
-            limited(patience)
-        };
-        cluster.revision_drop = timeout(limit, find_revision_drop(&readable)).await.ok().flatten();
     }
-    if cluster.alarms.is_none() {
-        cluster.alarms = contacts.iter().find_map(Contact::alarms_in_status);
+    cluster.limits = limits::merge(by_member.into_values().flatten().cloned());
+}
+
+/// The contacts through which a linearizable read has succeeded.
+fn readable<'a>(contacts: &'a [Contact], observations: &[Observation]) -> Vec<&'a Contact> {
+    let readable = contacts
+        .iter()
+        .zip(observations)
+        .filter(|(_, seen)| seen.can_read);
+    readable.map(|(contact, _)| contact).collect()
+}
+
+/// Listing etcd's alarms takes a quorum and a login, but they also show in a status and on `/health`.
+async fn alarms_without_quorum(
+    options: &Options,
+    contacts: &[Contact],
+    schedule: Schedule,
+) -> Option<Vec<(MemberId, pb::AlarmType)>> {
+    if let Some(alarms) = contacts.iter().find_map(Contact::alarms_in_status) {
+        return Some(alarms);
     }
-    if let (None, Some(contact)) = (&cluster.alarms, contacts.first()) {
-        let config = options.config(vec![contact.url.clone()]);
-        cluster.alarms = pages::alarms(&config, limited(patience / 4)).await;
-    }
-    for member in &mut cluster.members {
-        let is_checked =
-            member.metrics.is_some() && (member.host.is_some() || member.is_mainstay() == Some(false));
-        if member.status.is_some() && !is_checked {
-            member
-                .obstacle
-                .get_or_insert_with(|| "it has not reported its machine and metrics".to_owned());
-        }
+    let config = options.config(vec![contacts.first()?.url.clone()]);
+    pages::alarms(&config, schedule.patience.for_quick_request()).await
+}
+
+/// Makes sure that a member whose facts are incomplete doesn't pass for fully checked.
+fn note_missing_facts(member: &mut Member) {
+    let runs_etcd = member.is_mainstay() == Some(false);
+    let is_checked = member.metrics.is_some() && (member.host.is_some() || runs_etcd);
+    if member.status.is_some() && !is_checked && member.obstacle.is_none() {
+        member.obstacle = Some("it has not reported its machine and metrics".to_owned());
     }
 }
 
 /// A member that runs but hasn't answered may be behind a firewall. If it accepts a connection, it is failing its clients.
-async fn knock(member: &mut Member, limit: Duration) {
+async fn knock_if_silent(member: &mut Member, limit: Duration) {
+    if !member.is_connected || member.silence != Silence::TimedOut {
+        return;
+    }
     let knocks = join_all(member.client_urls.iter().map(|url| pages::knock(url, limit))).await;
     if knocks.iter().any(Result::is_ok) {
         member.silence = Silence::Listening;
@@ -167,21 +218,21 @@ async fn ask_for_more(
     cluster: &mut Cluster,
     contacts: &mut [Contact],
     observations: &[Observation],
-    limited: &impl Fn(Duration) -> Duration,
+    schedule: Schedule,
 ) {
-    let patience = options.patience;
+    let limit = schedule.patience.for_quick_request();
     let without_host = cluster
         .members
         .iter_mut()
         .filter(|member| member.host.is_none() && member.silence != Silence::TimedOut);
-    join_all(without_host.map(|member| ask_pages(options, member, limited(patience / 4)))).await;
+    join_all(without_host.map(|member| ask_pages(options, member, limit))).await;
 
     let usable = contacts
         .iter_mut()
         .zip(observations)
         .find(|(contact, seen)| seen.can_read && contact.client.is_some());
     if let Some((contact, _)) = usable {
-        let asked = within(limited(patience), ask_cluster(options, contact, cluster)).await;
+        let asked = within(schedule.request_limit(), ask_cluster(options, contact, cluster)).await;
         if asked.as_ref().is_err_and(Error::needs_login) {
             cluster.needs_login = Some(true);
         }
@@ -190,7 +241,7 @@ async fn ask_for_more(
         if let Some(error) = asked.err().filter(|_| contact.obstacle.is_none()) {
             cluster.obstacles.push(match error.needs_login() {
                 true => format!("The cluster was not fully checked, because {}.", contact::LOGIN),
-                false => format!("The alarms or leases were not checked: {}.", error),
+                false => format!("The alarms or leases were not checked: {error}."),
             });
         }
     }
@@ -200,23 +251,24 @@ async fn ask_for_more(
 /// with. Both work without Mainstay's own API.
 async fn ask_pages(options: &Options, member: &mut Member, limit: Duration) {
     let advertised = options.config(member.client_urls.clone());
-    let switches = async {
+    let certificate = pages::certificate(&advertised, limit);
+    let switches = timeout(limit, etcd_switches(options, member, limit));
+    let (certificate, switches) = join(certificate, switches).await;
+    member.certificate = certificate.ok().flatten();
+    member.switches = switches.unwrap_or_default();
+}
+
+async fn etcd_switches(options: &Options, member: &Member, limit: Duration) -> BTreeMap<String, String> {
+    if member.is_mainstay() == Some(false) {
         // `/debug/vars` doesn't say which member served it, so we only read it at URLs where this member, and no other,
         // has answered.
-        for url in member
-            .reached_at
-            .iter()
-            .filter(|_| member.is_mainstay() == Some(false))
-        {
+        for url in &member.reached_at {
             if let Some(switches) = pages::switches(&options.config(vec![url.clone()]), limit).await {
                 return switches;
             }
         }
-        BTreeMap::new()
-    };
-    let (certificate, switches) =
-        join(pages::certificate(&advertised, limit), timeout(limit, switches)).await;
-    (member.certificate, member.switches) = (certificate.ok().flatten(), switches.unwrap_or_default());
+    }
+    BTreeMap::new()
 }
 
 /// The second reading of a member, taken at the end of the observation window.
@@ -226,21 +278,17 @@ struct Observation {
     after: Result<Metrics, Error>,
 }
 
-async fn observe(
-    options: &Options,
-    contact: &mut Contact,
-    end: Instant,
-    patience: Duration,
-    limited: &impl Fn(Duration) -> Duration,
-) -> Observation {
+async fn observe(options: &Options, contact: &mut Contact, schedule: Schedule) -> Observation {
+    let patience = options.patience;
     let config = options.config(vec![contact.url.clone()]);
-    if contact.clock.is_none() && contact.metrics.is_some() && end > Instant::now() + SHORT_WINDOW {
+    let has_time_to_spare = schedule.window_end > Instant::now() + SHORT_WINDOW;
+    if contact.clock.is_none() && contact.metrics.is_some() && has_time_to_spare {
         contact.clock = within(patience, pages::clock(&config, patience))
             .await
             .ok()
             .flatten();
     }
-    sleep_until(end).await;
+    sleep_until(schedule.window_end).await;
     let read = async {
         match contact.read_linearizably().await {
             Ok(_) => true,
@@ -252,8 +300,10 @@ async fn observe(
         }
     };
     Observation {
-        can_read: timeout(limited(patience * 3 / 4), read).await.unwrap_or(false),
-        after: within(limited(patience), contact.reread(options)).await,
+        can_read: timeout(schedule.limit(schedule.patience.for_read()), read)
+            .await
+            .unwrap_or(false),
+        after: within(schedule.request_limit(), contact.reread(options)).await,
     }
 }
 
@@ -266,11 +316,12 @@ fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
     let metrics = contact.metrics.clone().zip(after.cloned());
     member.can_read = member.can_read.max(Some(seen.can_read));
     member.clock = member.clock.or(contact.clock);
+    // Facts about the machine count for more than metrics.
     if (host.is_some(), metrics.is_some()) < (member.host.is_some(), member.metrics.is_some()) {
         return;
     }
     member.obstacle = match (&contact.obstacle, &seen.after) {
-        (None, Err(error)) => Some(format!("it stopped responding during the checks: {}", error)),
+        (None, Err(error)) => Some(format!("it stopped responding during the checks: {error}")),
         // This URL of an etcd member serves only HTTP, so it couldn't give us all facts. That isn't worth reporting,
         // because the member has answered over gRPC at another URL.
         (Some(_), Ok(after))
@@ -282,7 +333,8 @@ fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
         }
         (obstacle, _) => obstacle.clone(),
     };
-    (member.host, member.metrics) = (host, metrics.map(|(before, after)| Window { before, after }));
+    member.host = host;
+    member.metrics = metrics.map(|(before, after)| Window { before, after });
 }
 
 /// Decides, for each member that didn't respond, whether it is down or merely unreachable from this machine.
@@ -292,37 +344,22 @@ fn judge_silent_members(cluster: &mut Cluster, contacts: &[Contact], has_quorum:
         .iter()
         .filter_map(|member| member.metrics.clone())
         .collect();
-    let sees_leader = windows
-        .iter()
-        .any(|window| window.after.leader_commit().is_some());
-    let pages = || contacts.iter().filter_map(|contact| contact.facts.as_ref());
-    let beating = BTreeSet::from_iter(pages().flat_map(|facts| &facts.heartbeats));
-    for member in cluster
+    let pages = contacts.iter().filter_map(|contact| contact.facts.as_ref());
+    let beating = BTreeSet::from_iter(pages.flat_map(|facts| &facts.heartbeats));
+    // A journal's metrics don't say who is up, so we know nothing against a member that we couldn't look up.
+    let is_unknowable = cluster.has_journal && cluster.lacks_member_list;
+    let silent = cluster
         .members
         .iter_mut()
-        .filter(|member| member.status.is_none())
-    {
-        let id = member.id;
-        if contacts.iter().any(|contact| contact.id == id) {
+        .filter(|member| member.status.is_none());
+    for member in silent {
+        if contacts.iter().any(|contact| contact.id == member.id) {
             member.is_connected = true;
             continue;
         }
-        let is_active = windows
-            .iter()
-            .any(|window| window.after.active_peers().any(|peer| peer == id));
-        let is_heard = windows
-            .iter()
-            .any(|window| window.after.received_from(id) > window.before.received_from(id));
-        // The member counts as running only if a peer has an open connection to it (`is_active`). A frozen process
-        // keeps its connections for a while, though. So if our own request to the member timed out, a peer must also
-        // have received data from it (`is_heard`).
-        //
-        // Followers only talk to the leader. If the cluster has a leader but we lack its metrics, we can't expect to
-        // see such data, and the open connection has to be enough.
-        member.is_connected = beating.contains(&id)
-            // A journal's metrics don't say who is up, so we know nothing against a member that we couldn't look up.
-            || cluster.has_journal && cluster.lacks_member_list
-            || is_active && (is_heard || member.silence != Silence::TimedOut || (has_quorum && !sees_leader));
+        member.is_connected = beating.contains(&member.id)
+            || is_unknowable
+            || is_reached_by_peers(member, &windows, has_quorum);
         if member.is_connected && !member.name.is_empty() {
             member.obstacle = Some(format!(
                 "only its peers reach it ({}). Add a URL that leads to it from here to --endpoints",
@@ -330,6 +367,26 @@ fn judge_silent_members(cluster: &mut Cluster, contacts: &[Contact], has_quorum:
             ));
         }
     }
+}
+
+/// Whether the metrics of its peers show that a member is running.
+fn is_reached_by_peers(member: &Member, peers: &[Window], has_quorum: bool) -> bool {
+    let id = member.id;
+    let mut connected = peers.iter().flat_map(|peer| peer.after.active_peers());
+    if !connected.any(|other| other == id) {
+        return false;
+    }
+    if member.silence != Silence::TimedOut {
+        return true;
+    }
+    // Our request has timed out, and a frozen process keeps its connections for a while. So a peer must also have
+    // received data from it.
+    let is_heard = peers
+        .iter()
+        .any(|peer| peer.after.received_from(id) > peer.before.received_from(id));
+    // Followers only talk to the leader, though. Without the leader's metrics, the open connection has to be enough.
+    let lacks_leader_metrics = has_quorum && peers.iter().all(|peer| peer.after.leader_commit().is_none());
+    is_heard || lacks_leader_metrics
 }
 
 /// Asks one member for the cluster-wide facts: the alarms, the number of leases, and whether authentication is on.

@@ -1,18 +1,21 @@
-//! Asks the members of a cluster how they are, as a client, and records the evidence. It changes nothing and judges
+//! Asks the members of a cluster how they are, and records the evidence. It changes nothing and judges
 //! nothing: the verdict is `doctor`'s, and `recover` and the membership planners decide for themselves what counts as
 //! lost.
 //!
-//! A survey has two phases. The [`Sweep`] contacts the endpoints and every URL that their member lists reveal. It does so
+//! A client's survey has two phases. The [`Sweep`] contacts the endpoints and every URL that their member lists reveal. It does so
 //! concurrently, so that several hanging members cost only one timeout. [`Sweep::examine`] then tries a linearizable read
 //! through each member and reads its metrics again, which shows what is happening right now.
 //!
 //! `contact` talks to one URL, `comparison` compares the keys, and [`pages`] reads the HTTP pages that need neither a leader nor a login.
+//! [`inside`] is for a member that surveys its own cluster.
 
 mod comparison;
 mod contact;
 mod error;
 mod examine;
+pub mod inside;
 pub mod pages;
+mod patience;
 mod sweep;
 
 use std::time::Duration;
@@ -35,6 +38,10 @@ pub struct Options {
 }
 
 impl Options {
+    fn endpoints(&self) -> &[String] {
+        &self.client.endpoints
+    }
+
     /// The settings for connecting to these URLs instead of the endpoints.
     fn config(&self, endpoints: Vec<String>) -> client::Config {
         client::Config {

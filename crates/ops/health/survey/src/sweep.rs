@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use doctor::{Cluster, Found, Listed, Member, Metrics, PageFacts, Silence, Stranger};
+use doctor::{Cluster, ForeignMember, Found, Listed, Member, Metrics, Silence, Stranger};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
@@ -11,6 +11,7 @@ use types::{MemberId, Revision};
 
 use crate::contact::{self, Contact};
 use crate::error::{Error, Silent};
+use crate::patience::Patience;
 use crate::{Options, pages};
 
 /// How many more times we contact a URL while some members haven't been found yet. The URL may be a load balancer, in
@@ -20,6 +21,8 @@ const REPEATS: usize = 6;
 const SHARED_REPEATS: usize = 40;
 /// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 256;
+/// The same bound for the URLs in those lists.
+const URLS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// The results of contacting all known URLs.
 pub struct Sweep {
@@ -27,7 +30,35 @@ pub struct Sweep {
     contacts: Vec<Contact>,
     /// The members that have responded at each URL.
     responders: BTreeMap<String, BTreeSet<MemberId>>,
-    failures: BTreeMap<String, (Error, Silent)>,
+    failures: BTreeMap<String, Failure>,
+    /// The client URLs of each member that has appeared in a member list.
+    advertised: BTreeMap<MemberId, Vec<String>>,
+    /// Every URL that we have contacted, and how often we have gone back to it.
+    repeats: BTreeMap<String, usize>,
+}
+
+/// Why no member has answered at a URL.
+struct Failure {
+    error: Error,
+    silent: Silent,
+}
+
+/// A process whose facts we already have. If another visit leads to it, we only record its ID.
+struct Known {
+    id: MemberId,
+    process: Option<u64>,
+    url: String,
+}
+
+impl Known {
+    fn is(&self, found: &Contact) -> bool {
+        let is_same_process = match found.process {
+            Some(_) => self.process == found.process,
+            // Only the metrics tell two etcd processes with the same ID apart, so we read them once at each URL.
+            None => self.url == found.url,
+        };
+        self.id == found.id && is_same_process
+    }
 }
 
 impl Sweep {
@@ -36,96 +67,100 @@ impl Sweep {
     /// `patience` after `began`.
     pub async fn run(options: &Options, began: Instant) -> Sweep {
         let start = Instant::now();
-        let patience = options.patience;
+        let patience = Patience(options.patience);
         let mut sweep = Sweep {
             began,
             contacts: Vec::new(),
             responders: BTreeMap::new(),
             failures: BTreeMap::new(),
+            advertised: BTreeMap::new(),
+            repeats: options.endpoints().iter().map(|url| (url.clone(), 0)).collect(),
         };
-        // Members whose facts we already have. If another URL leads to such a member, we only record its ID.
-        let complete = &RefCell::new(BTreeSet::new());
-        let visit = |url: String, deadline: Instant| async move {
-            let deadline = deadline.min(began + patience * 3 / 2);
-            // Only the metrics tell two etcd processes with the same ID apart, so we read them once at each URL.
-            let is_known = |found: &Contact| {
-                let is_same = |(id, process, at): &(MemberId, Option<u64>, String)| {
-                    *id == found.id && found.process.map_or(*at == url, |own| *process == Some(own))
-                };
-                complete.borrow().iter().any(is_same)
-            };
-            let result = match contact::contact(options, &url, deadline, is_known).await {
-                Ok(contact) => Ok(contact),
-                Err(error) => Err((error.clone(), explain(&url, &error, deadline).await)),
-            };
-            (url, result)
-        };
-        let mut tries: BTreeMap<String, usize> = options
-            .client
-            .endpoints
-            .clone()
-            .into_iter()
-            .map(|url| (url, 0))
-            .collect();
-        let mut visits: FuturesUnordered<_> = tries
-            .keys()
-            .map(|url| visit(url.clone(), start + patience))
-            .collect();
-        let mut members: BTreeMap<MemberId, Vec<String>> = BTreeMap::new();
+        let known = RefCell::new(Vec::new());
+        let deadline_from =
+            |from: Instant| (from + patience.for_request()).min(began + patience.for_sweeps());
+        let mut visits = FuturesUnordered::new();
+        for url in sweep.repeats.keys() {
+            visits.push(visit(options, url.clone(), deadline_from(start), &known));
+        }
         while let Some((url, result)) = visits.next().await {
-            let mut may_repeat = result.is_ok() || sweep.responders.contains_key(&url);
+            let is_fatal = result.as_ref().is_err_and(|failure| failure.error.is_fatal());
             match result {
                 Ok(contact) => {
-                    let is_first = sweep
-                        .responders
-                        .entry(url.clone())
-                        .or_default()
-                        .insert(contact.id);
-                    let is_ours =
-                        options.client.endpoints.contains(&url) || members.contains_key(&contact.id);
-                    for listed in members_of(&contact).iter().take(MEMBERS_MAX).filter(|_| is_ours) {
-                        members.insert(listed.id, listed.client_urls.clone());
-                        for url in &listed.client_urls {
-                            if !tries.contains_key(url) && tries.len() < 4 * MEMBERS_MAX {
-                                tries.insert(url.clone(), 0);
-                                visits.push(visit(url.clone(), Instant::now() + patience));
-                            }
-                        }
+                    for new_url in sweep.learn_urls(options, &contact) {
+                        visits.push(visit(options, new_url, deadline_from(Instant::now()), &known));
                     }
-                    if contact.obstacle.is_none() && contact.metrics.is_some() {
-                        complete
-                            .borrow_mut()
-                            .insert((contact.id, contact.process, url.clone()));
-                    }
-                    if is_first && (contact.status.is_some() || contact.obstacle.is_some()) {
-                        sweep.contacts.push(contact);
-                    }
+                    sweep.add_contact(contact);
                 }
-                Err((error, silent)) => {
-                    may_repeat &= !error.is_fatal();
-                    sweep.failures.insert(url.clone(), (error, silent));
+                Err(failure) => {
+                    sweep.failures.insert(url.clone(), failure);
                 }
             }
-            let is_missing = |id: &MemberId| sweep.contacts.iter().all(|contact| contact.id != *id);
-            let mut advertisers = members.iter().filter(|(_, urls)| urls.contains(&url)).peekable();
-            let is_shared = sweep.responders.get(&url).is_some_and(|ids| ids.len() > 1);
-            let repeats = match advertisers.peek().is_some() {
-                _ if is_shared => SHARED_REPEATS,
-                true if advertisers.any(|(id, _)| is_missing(id)) => SHARED_REPEATS,
-                true => 0,
-                false => REPEATS,
-            };
-            let count = tries.entry(url.clone()).or_default();
-            if may_repeat
-                && *count < repeats
-                && members.keys().any(is_missing)
-                && start.elapsed() < patience / 2
-            {
-                *count += 1;
-                visits.push(visit(url, start + patience));
+            if !is_fatal && start.elapsed() < patience.for_repeats() && sweep.take_repeat(&url) {
+                visits.push(visit(options, url, deadline_from(start), &known));
             }
         }
         sweep
+    }
+
+    /// Records the member list of a contact, and returns the URLs in it that we haven't tried yet.
+    fn learn_urls(&mut self, options: &Options, contact: &Contact) -> Vec<String> {
+        // A stale URL may lead to an unrelated cluster, whose members are none of our business.
+        if !options.endpoints().contains(&contact.url) && !self.advertised.contains_key(&contact.id) {
+            return Vec::new();
+        }
+        let mut new_urls = Vec::new();
+        for listed in members_of(contact).iter().take(MEMBERS_MAX) {
+            self.advertised.insert(listed.id, listed.client_urls.clone());
+            for url in &listed.client_urls {
+                if !self.repeats.contains_key(url) && self.repeats.len() < URLS_MAX {
+                    self.repeats.insert(url.clone(), 0);
+                    new_urls.push(url.clone());
+                }
+            }
+        }
+        new_urls
+    }
+
+    fn add_contact(&mut self, contact: Contact) {
+        let responders = self.responders.entry(contact.url.clone()).or_default();
+        let is_first = responders.insert(contact.id);
+        if is_first && (contact.status.is_some() || contact.obstacle.is_some()) {
+            self.contacts.push(contact);
+        }
+    }
+
+    /// Counts another visit to `url`, or returns false if that is unlikely to find a missing member.
+    fn take_repeat(&mut self, url: &String) -> bool {
+        let repeats_max = self.repeats_max(url);
+        let repeats = self
+            .repeats
+            .get_mut(url)
+            .expect("a URL is recorded before its first visit");
+        if *repeats >= repeats_max {
+            return false;
+        }
+        *repeats += 1;
+        true
+    }
+
+    fn repeats_max(&self, url: &String) -> usize {
+        let is_missing = |id: &MemberId| self.contacts.iter().all(|contact| contact.id != *id);
+        let Some(responders) = self.responders.get(url) else {
+            return 0;
+        };
+        if !self.advertised.keys().any(is_missing) {
+            return 0;
+        }
+        let advertisers = self.advertised.iter().filter(|(_, urls)| urls.contains(url));
+        let advertisers = Vec::from_iter(advertisers.map(|(id, _)| *id));
+        if responders.len() > 1 || advertisers.iter().any(is_missing) {
+            SHARED_REPEATS
+        } else if advertisers.is_empty() {
+            REPEATS
+        } else {
+            0
+        }
     }
 
     /// Whether no member has responded.
@@ -148,77 +183,72 @@ impl Sweep {
         let foreign = self.take_foreign(options)?;
         let contacts = std::mem::take(&mut self.contacts);
         let mut cluster = listed(&contacts);
-        cluster.has_journal |=
-            (contacts.iter()).any(|contact| contact.metrics.as_ref().is_some_and(Metrics::has_journal));
-        for member in &mut cluster.members {
-            let own = contacts.iter().filter(|contact| contact.id == member.id);
-            member.status = own.clone().find_map(|contact| contact.status.clone());
-            member.is_learner |= member.status.as_ref().is_some_and(|status| status.is_learner);
-            (member.silence, member.error) = self.silence_of(member, &foreign);
-            member.is_endpoint = member.client_urls.iter().any(|url| {
-                options
-                    .client
-                    .endpoints
-                    .iter()
-                    .any(|given| is_same_url(given, url))
-            });
-            let only_its = self
-                .responders
-                .iter()
-                .filter(|(_, ids)| ids.iter().eq([&member.id]));
-            member.reached_at = only_its.map(|(url, _)| url.clone()).collect();
-            let mut responders = member
-                .client_urls
-                .iter()
-                .filter_map(|url| self.responders.get(url));
-            if own.count() > 0
-                && !member.client_urls.is_empty()
-                && !responders.any(|ids| ids.contains(&member.id))
-            {
-                member.client_url_error = Some(member.error.clone());
-            }
-        }
+        let mut metrics = contacts.iter().filter_map(|contact| contact.metrics.as_ref());
+        cluster.has_journal |= metrics.any(Metrics::has_journal);
         cluster.strangers = self.strangers(options, &cluster, &contacts, &foreign);
-        // An endpoint may be another name for a member's address, so a silent one counts for every silent member.
-        if (cluster.strangers.iter()).any(|stranger| matches!(stranger.found, Found::Silent(..))) {
-            let silent = cluster
-                .members
-                .iter_mut()
-                .filter(|member| member.status.is_none());
-            silent.for_each(|member| member.is_endpoint = true);
+        let has_silent_endpoint = cluster
+            .strangers
+            .iter()
+            .any(|stranger| matches!(stranger.found, Found::Silent(..)));
+        for member in &mut cluster.members {
+            self.describe(member, &contacts, &foreign);
+            let is_given = options.endpoints().iter().any(|url| advertises(member, url));
+            // An endpoint may be another name for a member's address, so a silent one counts for every silent member.
+            member.is_endpoint = is_given || (has_silent_endpoint && member.status.is_none());
         }
         Ok((cluster, contacts))
     }
 
-    /// Takes out the contacts whose history differs from that of the first endpoint that accepts writes.
+    /// Fills in whether and where a member has responded.
+    fn describe(&self, member: &mut Member, contacts: &[Contact], foreign: &[Contact]) {
+        let own = Vec::from_iter(contacts.iter().filter(|contact| contact.id == member.id));
+        member.status = own.iter().find_map(|contact| contact.status.clone());
+        member.is_learner |= member.status.as_ref().is_some_and(|status| status.is_learner);
+        let silent = self.silence_of(member, foreign);
+        member.silence = silent.silence;
+        member.error = silent.reason;
+        for (url, ids) in &self.responders {
+            if ids.len() == 1 && ids.contains(&member.id) {
+                member.reached_at.push(url.clone());
+            }
+        }
+        let is_only_elsewhere = !own.is_empty() && !self.has_responded_at(member.id, &member.client_urls);
+        if is_only_elsewhere && !member.client_urls.is_empty() {
+            member.client_url_error = Some(member.error.clone());
+        }
+    }
+
+    fn has_responded_at(&self, id: MemberId, urls: &[String]) -> bool {
+        let mut responders = urls.iter().filter_map(|url| self.responders.get(url));
+        responders.any(|ids| ids.contains(&id))
+    }
+
+    /// Takes out the contacts that are in another cluster than the first endpoint that accepts writes.
     fn take_foreign(&mut self, options: &Options) -> Result<Vec<Contact>, Error> {
-        let is_given = |contact: &&Contact| {
-            let mut responders = options
-                .client
-                .endpoints
-                .iter()
-                .filter_map(|url| self.responders.get(url));
-            responders.any(|ids| ids.contains(&contact.id))
-        };
-        let mut given: Vec<&Contact> = self.contacts.iter().filter(is_given).collect();
+        let endpoints = options.endpoints();
+        let mut given = Vec::from_iter(&self.contacts);
+        given.retain(|contact| self.has_responded_at(contact.id, endpoints));
         if given.is_empty() {
             return Err(self.no_member());
         }
-        let place = |contact: &Contact| {
-            options
-                .client
-                .endpoints
-                .iter()
-                .position(|url| *url == contact.url)
+        given.sort_by_key(|contact| {
+            let place = endpoints.iter().position(|url| *url == contact.url);
+            (!contact.accepts_writes(), place.unwrap_or(usize::MAX))
+        });
+        let mut candidates = given.into_iter().chain(&self.contacts);
+        let Some(reference) = candidates.find(|contact| contact.cluster_id.is_some()) else {
+            return Ok(Vec::new());
         };
-        given.sort_by_key(|contact| (!contact.accepts_writes(), place(contact).unwrap_or(usize::MAX)));
-        let first = (given.into_iter().chain(&self.contacts)).find(|contact| contact.cluster_id.is_some());
-        let is_foreign = |contact: &Contact| first.is_some_and(|first| first.difference(contact).is_some());
-        let mut is_foreign = Vec::from_iter(self.contacts.iter().map(is_foreign)).into_iter();
-        Ok(self
-            .contacts
-            .extract_if(.., |_| is_foreign.next() == Some(true))
-            .collect())
+        let differs = |contact: &Contact| reference.difference(contact).is_some();
+        let are_foreign = Vec::from_iter(self.contacts.iter().map(differs));
+        let mut foreign = Vec::new();
+        for (contact, is_foreign) in std::mem::take(&mut self.contacts).into_iter().zip(are_foreign) {
+            match is_foreign {
+                true => foreign.push(contact),
+                false => self.contacts.push(contact),
+            }
+        }
+        Ok(foreign)
     }
 
     /// The endpoints that lead to something other than a member of `cluster`.
@@ -229,90 +259,117 @@ impl Sweep {
         own: &[Contact],
         foreign: &[Contact],
     ) -> Vec<Stranger> {
-        let is_advertised = |url: &String| {
-            cluster
-                .members
-                .iter()
-                .flat_map(|member| &member.client_urls)
-                .any(|own| is_same_url(own, url))
-        };
-        let is_listed = |contact: &Contact| cluster.members.iter().any(|member| member.id == contact.id);
-        let unlisted = own
-            .iter()
-            .filter(|contact| !is_listed(contact) && !is_advertised(&contact.url));
-        let unlisted = unlisted.map(|contact| (&contact.url, Found::Unlisted(contact.id)));
+        let is_given = |url: &String| options.endpoints().contains(url);
+        let is_advertised = |url: &str| cluster.members.iter().any(|member| advertises(member, url));
+        let mut strangers = Vec::new();
         // One server may be behind several endpoints.
         let mut seen = BTreeSet::new();
-        let given = foreign
-            .iter()
-            .filter(|contact| options.client.endpoints.contains(&contact.url));
-        let separate = given
-            .filter(|contact| seen.insert((contact.id, contact.process)))
-            .map(|contact| {
-                let listed = members_of(contact);
-                let header = contact.status.as_ref().and_then(|status| status.header);
-                let found = Found::OtherHistory {
-                    name: listed
-                        .iter()
-                        .find(|it| it.id == contact.id)
-                        .map_or(contact.url.clone(), |it| it.name.clone()),
-                    voters: listed.iter().filter(|it| !it.is_learner).count(),
-                    revision: Revision(header.map_or(0, |header| header.revision)),
-                    accepts_writes: contact.accepts_writes(),
-                };
-                (&contact.url, found)
-            });
-        let silent = self
-            .failures
-            .iter()
-            .filter(|(url, _)| !is_advertised(url) && !self.responders.contains_key(*url));
-        let silent =
-            silent.map(|(url, (_, silent))| (url, Found::Silent(silent.silence, silent.reason.clone())));
-        let all = separate
-            .chain(unlisted)
-            .chain(silent)
-            .filter(|(url, _)| options.client.endpoints.contains(url));
-        all.map(|(url, found)| Stranger {
-            url: url.clone(),
-            found,
-        })
-        .collect()
+        for contact in foreign {
+            if is_given(&contact.url) && seen.insert((contact.id, contact.process)) {
+                strangers.push(Stranger {
+                    url: contact.url.clone(),
+                    found: Found::Foreign(foreign_member(contact)),
+                });
+            }
+        }
+        for contact in own {
+            let is_listed = cluster.members.iter().any(|member| member.id == contact.id);
+            if is_given(&contact.url) && !is_advertised(&contact.url) && !is_listed {
+                strangers.push(Stranger {
+                    url: contact.url.clone(),
+                    found: Found::Unlisted(contact.id),
+                });
+            }
+        }
+        for (url, Failure { silent, .. }) in &self.failures {
+            if is_given(url) && !is_advertised(url) && !self.responders.contains_key(url) {
+                strangers.push(Stranger {
+                    url: url.clone(),
+                    found: Found::Silent(silent.silence, silent.reason.clone()),
+                });
+            }
+        }
+        strangers
     }
 
     /// The error for when no member has responded. A mistake in the command line explains that best.
     pub fn no_member(&self) -> Error {
-        let mut errors = self.failures.values().map(|(error, _)| error);
-        match errors
-            .find(|error| error.is_fatal() || error.needs_login() || matches!(error, Error::Settings(_)))
-        {
-            Some(error) => error.clone(),
-            None => Error::NoMember(self.failures.values().map(|(_, silent)| silent.clone()).collect()),
+        let mut urls = Vec::new();
+        for Failure { error, silent } in self.failures.values() {
+            if error.is_fatal() || error.needs_login() || matches!(error, Error::Settings(_)) {
+                return error.clone();
+            }
+            urls.push(silent.clone());
         }
+        Error::NoMember(urls)
     }
 
     /// Says what we found instead of the member at its advertised URLs.
-    fn silence_of(&self, member: &Member, foreign: &[Contact]) -> (Silence, String) {
-        let found = member.client_urls.iter().find_map(|url| {
-            if let Some(id) = foreign
-                .iter()
-                .find(|contact| contact.url == *url)
-                .and_then(|contact| contact.cluster_id)
-            {
-                return Some((
-                    Silence::Replaced,
-                    format!("{url} responds with the data of another cluster, {id:x}"),
-                ));
+    fn silence_of(&self, member: &Member, foreign: &[Contact]) -> Silent {
+        for url in &member.client_urls {
+            let stranger = foreign.iter().find(|contact| contact.url == *url);
+            if let Some(id) = stranger.and_then(|contact| contact.cluster_id) {
+                return Silent {
+                    silence: Silence::Replaced,
+                    reason: format!("{url} responds with the data of another cluster, {id:x}"),
+                };
             }
-            match self.responders.get(url).and_then(BTreeSet::first) {
-                Some(other) => Some((Silence::Unknown, format!("{url} leads to the member {other:x}"))),
-                None => self
-                    .failures
-                    .get(url)
-                    .map(|(_, silent)| (silent.silence, silent.reason.clone())),
+            if let Some(other) = self.responders.get(url).and_then(BTreeSet::first) {
+                return Silent {
+                    silence: Silence::Unknown,
+                    reason: format!("{url} leads to the member {other:x}"),
+                };
             }
-        });
-        found.unwrap_or_else(|| (Silence::Unknown, "no endpoint leads to it".to_owned()))
+            if let Some(failure) = self.failures.get(url) {
+                return failure.silent.clone();
+            }
+        }
+        Silent {
+            silence: Silence::Unknown,
+            reason: "no endpoint leads to it".to_owned(),
+        }
     }
+}
+
+/// Contacts one URL, and returns it with the result. `known` is shared by all visits of a sweep.
+async fn visit(
+    options: &Options,
+    url: String,
+    deadline: Instant,
+    known: &RefCell<Vec<Known>>,
+) -> (String, Result<Contact, Failure>) {
+    let is_known = |found: &Contact| known.borrow().iter().any(|process| process.is(found));
+    let contact = match contact::contact(options, &url, deadline, is_known).await {
+        Ok(contact) => contact,
+        Err(error) => {
+            let silent = explain(&url, &error, deadline).await;
+            return (url, Err(Failure { error, silent }));
+        }
+    };
+    if contact.obstacle.is_none() && contact.metrics.is_some() {
+        known.borrow_mut().push(Known {
+            id: contact.id,
+            process: contact.process,
+            url: url.clone(),
+        });
+    }
+    (url, Ok(contact))
+}
+
+fn foreign_member(contact: &Contact) -> ForeignMember {
+    let listed = members_of(contact);
+    let own = listed.iter().find(|member| member.id == contact.id);
+    let header = contact.status.as_ref().and_then(|status| status.header);
+    ForeignMember {
+        name: own.map_or(&contact.url, |own| &own.name).clone(),
+        voters: listed.iter().filter(|member| !member.is_learner).count(),
+        revision: Revision(header.map_or(0, |header| header.revision)),
+        accepts_writes: contact.accepts_writes(),
+    }
+}
+
+fn advertises(member: &Member, url: &str) -> bool {
+    member.client_urls.iter().any(|own| is_same_url(own, url))
 }
 
 /// Whether two URLs are equal, apart from the scheme, which an endpoint may leave out.
@@ -347,49 +404,44 @@ fn members_of(contact: &Contact) -> &[Listed] {
 /// Builds the cluster from the member list of the most up-to-date member. If no member reveals its list, falls back to
 /// the member IDs found in the metrics.
 fn listed(contacts: &[Contact]) -> Cluster {
-    let newest = contacts
-        .iter()
-        .filter(|contact| !members_of(contact).is_empty())
-        .max_by_key(|contact| {
-            let status = contact.status.as_ref();
-            (
-                status.map(|status| (status.leader != 0, status.raft_applied_index)),
-                contact.facts.is_some(),
-            )
-        });
-    let of_list = |members| Cluster {
-        alarms: None,
-        needs_login: None,
-        ..PageFacts {
-            members,
-            ..PageFacts::default()
-        }
-        .cluster()
-    };
+    let with_list = contacts.iter().filter(|contact| !members_of(contact).is_empty());
+    // A member that has a leader beats one that has none, whatever they have applied.
+    let newest = with_list.max_by_key(|contact| {
+        let status = contact.status.as_ref();
+        let progress = status.map(|status| (status.leader != 0, status.raft_applied_index));
+        (progress, contact.facts.is_some())
+    });
     let mut cluster = match newest {
         Some(Contact {
             facts: Some(facts), ..
         }) => facts.cluster(),
         Some(contact) => of_list(contact.members.clone()),
-        None => {
-            let metrics = || contacts.iter().filter_map(|contact| contact.metrics.as_ref());
-            let peers = metrics().flat_map(|metrics| metrics.known_peers().chain(metrics.active_peers()));
-            let ids: BTreeSet<MemberId> = peers.chain(contacts.iter().map(|contact| contact.id)).collect();
-            let members = ids.into_iter().map(|id| Listed {
-                id,
-                name: format!("{id:x}"),
-                ..Listed::default()
-            });
-            Cluster {
-                lacks_member_list: true,
-                may_lack_members: metrics().all(|metrics| metrics.known_peers().next().is_none()),
-                obstacles: vec![
-                    "No endpoint shows the member list, so members are named by their IDs.".to_owned(),
-                ],
-                ..of_list(members.collect())
-            }
-        }
+        None => of_metrics(contacts),
     };
     cluster.members.truncate(MEMBERS_MAX);
     cluster
+}
+
+fn of_list(members: Vec<Listed>) -> Cluster {
+    Cluster {
+        members: members.into_iter().map(Member::from).collect(),
+        ..Cluster::default()
+    }
+}
+
+fn of_metrics(contacts: &[Contact]) -> Cluster {
+    let metrics = || contacts.iter().filter_map(|contact| contact.metrics.as_ref());
+    let peers = metrics().flat_map(|metrics| metrics.known_peers().chain(metrics.active_peers()));
+    let ids: BTreeSet<MemberId> = peers.chain(contacts.iter().map(|contact| contact.id)).collect();
+    let members = ids.into_iter().map(|id| Listed {
+        id,
+        name: format!("{id:x}"),
+        ..Listed::default()
+    });
+    Cluster {
+        lacks_member_list: true,
+        may_lack_members: metrics().all(|metrics| metrics.known_peers().next().is_none()),
+        obstacles: vec!["No endpoint shows the member list, so members are named by their IDs.".to_owned()],
+        ..of_list(members.collect())
+    }
 }

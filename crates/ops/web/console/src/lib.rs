@@ -48,5 +48,5 @@ pub use guard::{check_origin, cookie, refusal};
 pub use routes::{Lane, route_names};
 pub use serve::{Console, is_console};
 pub use sessions::random_token;
-pub use source::{Connection, Examined, Login, Member, PeerState, Reading, Snapshots, why_silent};
+pub use source::{Connection, Login, Member, PeerState, Reading, Snapshots};
 pub use status::{Observer, REPORT as STATUS_REPORT};

@@ -176,7 +176,7 @@ impl Series {
     }
 
     /// Adds another member's report, which arrived at `received_ms`, to our copy of its series. Points from before the
-    /// report's first point are kept, so a member's history survives its restart.
+    /// report's first point are kept, so a member's charts survive its restart.
     pub fn merge(&mut self, period: Period, report: &Report, received_ms: u64) {
         // Move the points by whole steps if the other member's clock differs from ours.
         let step = i128::from(period.step_ms());

@@ -8,8 +8,8 @@ use api::method::Method;
 use bytes::Bytes;
 use gocompat::log::LogLine;
 use member::MemberInfo;
-use serde::{Deserialize, Serialize};
-use types::MemberId;
+use serde::Serialize;
+use survey::inside::Examined;
 
 use crate::backup_status::Backups;
 
@@ -42,8 +42,8 @@ pub trait Member: Sync {
     /// The facts from the last run of this member's own `doctor` checks. `None` if they are too old.
     fn examined(&self) -> Option<Examined>;
 
-    /// The offset of a member's clock from that of this member.
-    fn clock_of(&self, id: MemberId) -> Option<doctor::ClockOffset>;
+    /// The cluster as this member sees it, from [`survey::inside::cluster`].
+    fn cluster(&self) -> doctor::Cluster;
 
     /// The current values for the time series.
     fn reading(&self) -> Reading;
@@ -70,15 +70,6 @@ pub trait Member: Sync {
     /// # Errors
     /// If it has no console, refuses, or does not respond in time.
     fn ask_peer(&self, peer: &MemberInfo, name: &str) -> Result<Bytes, PeerState>;
-}
-
-/// The facts about one member that the checks of `doctor` read.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Examined {
-    /// Its machine and its settings.
-    pub host: doctor::Host,
-    /// Its metrics now, and about a minute ago.
-    pub metrics: doctor::Window,
 }
 
 /// One sample for the time series: counters since the member started, and current values.
@@ -160,14 +151,6 @@ pub enum PeerState {
     Unreachable,
     /// The member wasn't asked, because the members of a journal have no connections to each other.
     NoPeers,
-}
-
-/// Why the member called `own_name` takes another member to be down.
-pub fn why_silent(shared: &member::Shared, own_name: &str) -> String {
-    match shared.journal {
-        Some(_) => "its heartbeats in the journal have stopped".to_owned(),
-        None => format!("{own_name} has no connection to it"),
-    }
 }
 
 #[cfg(test)]

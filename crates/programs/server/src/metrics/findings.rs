@@ -35,7 +35,7 @@ pub struct Findings {
 pub struct Examination {
     pub ended: Instant,
     pub report: Report,
-    pub facts: console::Examined,
+    pub facts: survey::inside::Examined,
     /// The body of `/doctor`.
     pub page: Bytes,
     /// The body of `/doctor` without details, for clients that may not list the members.

@@ -22,15 +22,17 @@ pub(crate) fn limits(context: &Context<'_>, _: LimitsRequest) -> Result<Value, E
             _ => is_partial = true,
         }
     }
-    let rows = limits::merge(rows);
-    let problem =
-        (own.problem.as_ref()).map(|problem| format!("The previous limits stay in force. {problem}."));
-    let partial = "Some members don't share their refusals with this one. 'mainstay doctor' asks them all.";
-    let partial = (is_partial && !rows.is_empty()).then(|| partial.to_owned());
-    Ok(json!({
-        "rows": rows[..rows.len().min(ROWS_MAX)],
-        "advice": Vec::from_iter(problem.into_iter().chain(partial)),
-    }))
+    let mut rows = limits::merge(rows);
+    rows.truncate(ROWS_MAX);
+    let mut advice = Vec::new();
+    if let Some(problem) = &own.problem {
+        advice.push(format!("The previous limits stay in force. {problem}."));
+    }
+    if is_partial && !rows.is_empty() {
+        let text = "Some members don't share their refusals with this one. 'mainstay doctor' asks them all.";
+        advice.push(text.to_owned());
+    }
+    Ok(json!({"rows": rows, "advice": advice}))
 }
 
 /// The limits at which this member has refused writes, as a report for another member's console.

@@ -1,6 +1,6 @@
 //! The API calls behind the Overview and Cluster pages.
 //!
-//! `survey` gathers the state of all members and runs `doctor`'s checks on it, `verdict` words the result,
+//! `summary` runs `doctor`'s checks on a survey of all members, `verdict` words the result,
 //! `observer` records events and time series in the background, and `charts` combines the series of all members.
 //!
 //! Any signed-in user may see these pages, just as any user may list the members. Only root sees key and user names,
@@ -8,7 +8,7 @@
 
 pub(crate) mod charts;
 mod observer;
-mod survey;
+mod summary;
 mod verdict;
 
 use std::time::Instant;
@@ -24,8 +24,8 @@ use crate::error::Error;
 use crate::events::EventKind;
 use crate::peers::CACHE_AGE_MAX;
 pub use observer::Observer;
-pub use survey::REPORT;
-pub(crate) use survey::report;
+pub use summary::REPORT;
+pub(crate) use summary::report;
 
 const OVERVIEW_EVENTS: usize = 8;
 const EVENTS_DEFAULT: usize = 100;
@@ -46,7 +46,7 @@ pub(crate) fn surveyed(context: &Context<'_>, fields: &[&str]) -> Value {
     let mut cached = lock(&context.state.survey);
     cached.take_if(|(ended, _)| ended.elapsed() >= CACHE_AGE_MAX);
     let (_, survey) = cached.get_or_insert_with(|| {
-        let survey = survey::survey(context.state, context.member);
+        let survey = summary::summarize(context.state, context.member);
         (Instant::now(), survey)
     });
     ["checked_ms", "verdict"]

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use ::console::{Backups, Examined, Member, PeerState, Reading, Snapshots};
+use ::console::{Backups, Member, PeerState, Reading, Snapshots};
 use api::error::{self, Status};
 use api::method::Method;
 use bytes::Bytes;
@@ -13,12 +13,13 @@ use listener::route::Route;
 use member::MemberInfo;
 use mutex::lock;
 use state_machine::OpKind;
+use survey::inside::Examined;
 use tokio::sync::{mpsc, oneshot};
-use types::MemberId;
 
 use crate::clock::unix_ms;
 use crate::metrics::calls::{RequestKind, number_of};
 use crate::metrics::histogram::buckets;
+use crate::requests::evidence;
 use crate::requests::front_thread::Common;
 
 /// The path prefix on peer URLs under which a member serves reports to other members' consoles. etcd responds with 404.
@@ -87,11 +88,8 @@ impl Member for Local {
         recent.map(|last| last.facts.clone())
     }
 
-    fn clock_of(&self, id: MemberId) -> Option<doctor::ClockOffset> {
-        match id == self.shared().member_id {
-            true => Some(doctor::ClockOffset::default()),
-            false => self.common.metrics.network.clock_of(id),
-        }
+    fn cluster(&self) -> doctor::Cluster {
+        evidence::cluster(&self.common)
     }
 
     fn reading(&self) -> Reading {

@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use doctor::{Access, ClockOffset, Finding, Listed, Metrics, PageFacts, Scope, Window};
+use doctor::{Access, Finding, Metrics, PageFacts, Scope, Window};
 use http::HeaderMap;
 use serde_json::json;
-use types::MemberId;
+use survey::inside::Examined;
 
 use super::{journal_facts, metrics_page};
 use crate::metrics::Examination;
+use crate::requests::evidence;
 use crate::requests::front_thread::{Common, Front};
 
 /// How long `/doctor` caches a result, which limits the work that clients can cause.
@@ -89,7 +90,7 @@ pub async fn call(
         page["facts"] = json!(PageFacts {
             space,
             limits: limits.take(LIMITS_MAX).cloned().collect(),
-            ..facts(common, host)
+            ..evidence::facts(common, host)
         });
         let _turn = front.metrics_turn.lock().await;
         tokio::task::yield_now().await;
@@ -166,7 +167,7 @@ fn refresh(common: &Arc<Common>, age_max: Duration) -> bool {
 fn examine(common: &Common) -> Examination {
     let host = host(common);
     let shared = &common.shared;
-    let facts = facts(common, Some(host.clone()));
+    let facts = evidence::facts(common, Some(host.clone()));
     let readings = common
         .metrics
         .findings
@@ -176,28 +177,14 @@ fn examine(common: &Common) -> Examination {
         .map(|last| last.readings.clone());
     let mut readings = readings.unwrap_or_default();
     let window = window(&mut readings, &metrics_page::page(common), Instant::now());
-    let mut cluster = facts.cluster();
-    // Without the journal, we can't tell which of the other members are running.
-    cluster.may_lack_members = shared.availability().lacks_journal();
-    for peer in cluster
-        .members
-        .iter_mut()
-        .filter(|member| member.id != shared.member_id)
-    {
-        peer.is_connected = shared.active_since(peer.id).is_some();
-        peer.knows_replicas = shared.knows_replicas(peer.id);
-        peer.error = console::why_silent(shared, &common.config.name);
-        peer.clock = common.metrics.network.clock_of(peer.id);
-    }
+    let mut cluster = evidence::cluster(common);
     if let Some(own) = cluster
         .members
         .iter_mut()
         .find(|member| member.id == shared.member_id)
     {
-        own.name.clone_from(&common.config.name);
         own.status = window.after.status();
         own.metrics = Some(window.clone());
-        own.clock = Some(ClockOffset::default());
         own.host = Some(host.clone());
     }
     let report = doctor::examine(&cluster, Scope::Member);
@@ -214,7 +201,7 @@ fn examine(common: &Common) -> Examination {
         ended: Instant::now(),
         page: format!("{page}\n").into(),
         report,
-        facts: console::Examined {
+        facts: Examined {
             host,
             metrics: window,
         },
@@ -256,48 +243,6 @@ fn host(common: &Common) -> doctor::Host {
         data_file_is_stalled: common.shared.raft_status.data_file_is_stalled(),
         journal: journal_facts::collect(common),
         ..process
-    }
-}
-
-fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
-    let info = common.shared.cluster_info();
-    let members = info.members.iter().map(|member| Listed {
-        id: member.id,
-        name: member.name.clone(),
-        peer_urls: member.peer_urls.clone(),
-        client_urls: member.client_urls.clone(),
-        is_learner: member.is_learner,
-    });
-    let mut members = Vec::from_iter(members);
-    // A process that starts on a halted journal can't add itself to the list, which still has its predecessor.
-    if common.shared.journal.is_some() && members.iter().all(|member| member.id != common.shared.member_id) {
-        let config = &common.config;
-        let client_urls = Vec::from_iter(config.advertise_client_urls.iter().map(ToString::to_string));
-        members.retain(|member| member.name != config.name || member.client_urls != client_urls);
-        members.push(Listed {
-            id: common.shared.member_id,
-            name: config.name.clone(),
-            client_urls,
-            ..Listed::default()
-        });
-    }
-    PageFacts {
-        members,
-        leader: common.shared.raft_status.leader(),
-        alarms: info
-            .alarms
-            .iter()
-            .map(|alarm| (MemberId(alarm.member_id), alarm.alarm))
-            .collect(),
-        has_journal: common.shared.journal.is_some(),
-        heartbeats: (info.members.iter().map(|member| member.id))
-            .filter(|id| common.shared.journal.is_some() && common.shared.active_since(*id).is_some())
-            .collect(),
-        needs_login: state_machine::Shared::of(&common.views.load())
-            .is_some_and(|shared| shared.auth.is_enabled()),
-        host,
-        space: None,
-        limits: Vec::new(),
     }
 }
 

@@ -1,41 +1,36 @@
-//! Collects a report from every member and runs `doctor`'s checks on them. The result is cached and shared by all
+//! Runs `doctor`'s checks on a survey of all members, for the pages to show. The result is cached and shared by all
 //! users, so it includes a separate, restricted version for users without the root role.
 
 use std::collections::BTreeMap;
 
-use api::etcdserverpb::{AlarmType, ResponseHeader, StatusResponse};
+use api::etcdserverpb::AlarmType;
 use doctor::{Cluster, Finding, Health, Scope, Severity};
-use member::{Availability, MemberInfo};
+use member::Availability;
 use mutex::lock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use types::{LogIndex, MemberId, Revision};
+use survey::inside::Examined;
+use types::{LogIndex, MemberId};
 
 use super::verdict;
 use crate::peers::PeerReport;
-use crate::source::{Examined, Member, PeerState, why_silent};
+use crate::source::{Member, PeerState};
 use crate::state::State;
 use crate::wire::{Id, Key, escape};
 
 /// The name under which other members request a member's status.
 pub const REPORT: &str = "status";
 
-/// One member's report about itself. Missing fields get default values, because the member may run another release.
+type Report = survey::inside::Report<Extra>;
+
+/// The part of a member's report that is only displayed.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Report {
-    version: String,
+struct Extra {
     mainstay_version: String,
     console_url: Option<String>,
-    leader: MemberId,
-    applied: LogIndex,
-    revision: Revision,
-    used_bytes: u64,
-    file_bytes: u64,
-    quota_bytes: Option<u64>,
     /// The mean time of a write in each stage.
     stages: Vec<Stage>,
-    examined: Option<Examined>,
     /// The requests per second of the member's clients.
     rates: Option<usage_stats::Counts<f64>>,
 }
@@ -47,8 +42,8 @@ struct Stage {
 }
 
 /// A member with its last known report.
-struct Row<'a> {
-    info: &'a MemberInfo,
+struct Row {
+    facts: doctor::Member,
     report: PeerReport<Report>,
     /// How many committed entries the member has not applied yet.
     behind: Option<u64>,
@@ -68,10 +63,12 @@ fn own_report(member: &dyn Member) -> Report {
         .advertise_client_urls
         .first()
         .filter(|_| config.listen_client_http_urls.is_empty());
+    let stages = writes.iter().map(|(stage, took)| Stage {
+        name: stage.label().to_owned(),
+        ms: took.as_secs_f64() * 1e3,
+    });
     Report {
         version: shared.line.release().to_string(),
-        mainstay_version: env!("CARGO_PKG_VERSION").to_owned(),
-        console_url: url.map(|url| format!("{url}/console/")),
         leader: shared.raft_status.leader(),
         applied: shared.applied(),
         revision: view.revision,
@@ -81,37 +78,22 @@ fn own_report(member: &dyn Member) -> Report {
             0 => Some(::state_machine::QUOTA_DEFAULT_BYTES),
             given => u64::try_from(given).ok(),
         },
-        stages: writes
-            .iter()
-            .map(|(stage, took)| Stage {
-                name: stage.label().to_owned(),
-                ms: took.as_secs_f64() * 1e3,
-            })
-            .collect(),
         examined: member.examined(),
-        rates: Some(member.usage().rates()),
+        extra: Extra {
+            mainstay_version: env!("CARGO_PKG_VERSION").to_owned(),
+            console_url: url.map(|url| format!("{url}/console/")),
+            stages: stages.collect(),
+            rates: Some(member.usage().rates()),
+        },
     }
 }
 
-pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
+pub(super) fn summarize(state: &State, member: &dyn Member) -> Value {
     let shared = member.shared();
-    let info = shared.cluster_info();
-    let (rows, committed) = collect(state, member, &info.members);
-    let alarms = info
-        .alarms
-        .iter()
-        .filter_map(|alarm| Some((MemberId(alarm.member_id), AlarmType::try_from(alarm.alarm).ok()?)));
+    let (cluster, rows) = collect(state, member);
     let leader = shared.raft_status.leader();
     let availability = shared.availability();
-    let is_cut_off = availability.lacks_journal();
-    let cluster = Cluster {
-        has_journal: shared.journal.is_some(),
-        may_lack_members: is_cut_off,
-        members: rows.iter().map(|row| row.facts(member, committed)).collect(),
-        alarms: Some(alarms.collect()),
-        needs_login: ::state_machine::Shared::of(&member.view()).map(|shared| shared.auth.is_enabled()),
-        ..Cluster::default()
-    };
+    let is_cut_off = cluster.may_lack_members;
     let mut checked = doctor::examine(&cluster, Scope::Cluster);
     let is_available = availability == Availability::Available && !shared.is_fenced();
     let verdict = verdict::describe(&cluster, &checked, is_available);
@@ -120,14 +102,13 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
     checked
         .findings
         .retain(|finding| !is_outage || finding.check != "quota-forecast");
-    let own = rows.iter().find(|row| row.info.id == shared.member_id);
+    let own = rows.iter().find(|row| row.facts.id == shared.member_id);
     let report = own.and_then(Row::current);
-    let others = rows.iter().filter(|row| row.info.id != shared.member_id);
-    let consoles = others.filter_map(|row| Some(json!({"name": row.info.name, "url": row.console_url()?})));
+    let others = rows.iter().filter(|row| row.facts.id != shared.member_id);
+    let consoles = others.filter_map(|row| Some(json!({"name": row.facts.name, "url": row.console_url()?})));
     let members = rows
         .iter()
-        .zip(&cluster.members)
-        .map(|(row, facts)| row.describe(facts, own, leader, is_cut_off, state));
+        .map(|row| row.describe(own, leader, is_cut_off, state));
     let full_in = cluster
         .members
         .iter()
@@ -179,8 +160,8 @@ pub(super) fn survey(state: &State, member: &dyn Member) -> Value {
     })
 }
 
-/// Gathers one row per member. Also returns the highest index that is known to be committed.
-fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) -> (Vec<Row<'a>>, LogIndex) {
+/// Adds the reports of all members to what this one knows. The members and their rows are sorted by name.
+fn collect(state: &State, member: &dyn Member) -> (Cluster, Vec<Row>) {
     let shared = member.shared();
     // To measure a member's lag, we compare it with a commit index that was read before the member made its report.
     // With a later index, the time that our request takes would look like lag.
@@ -198,23 +179,34 @@ fn collect<'a>(state: &State, member: &dyn Member, members: &'a [MemberInfo]) ->
         state: PeerState::Reported,
     });
     reports.sort_by(|one, other| one.name.cmp(&other.name));
-    let rows = reports.into_iter().filter_map(|report| {
-        let info = members.iter().find(|info| info.id == report.id)?;
-        let committed = if info.id == shared.member_id {
-            newest
-        } else {
-            before
+    let mut cluster = member.cluster();
+    let mut rows = Vec::new();
+    for report in reports {
+        let Some(listed) = cluster.members.iter().find(|listed| listed.id == report.id) else {
+            continue;
         };
-        let mut row = Row {
-            info,
+        let mut facts = listed.clone();
+        let behind = match (report.state, &report.value) {
+            (PeerState::Reported, Some(current)) => {
+                let committed = if facts.id == shared.member_id {
+                    newest
+                } else {
+                    before
+                };
+                let behind = committed.since(current.applied);
+                current.add_to(&mut facts, newest - behind);
+                Some(behind)
+            }
+            _ => behind_in_journal(shared, facts.id),
+        };
+        rows.push(Row {
+            facts,
             report,
-            behind: None,
-        };
-        row.behind = row.current().map(|report| committed.since(report.applied));
-        row.behind = row.behind.or_else(|| behind_in_journal(shared, info.id));
-        Some(row)
-    });
-    (rows.collect(), newest)
+            behind,
+        });
+    }
+    cluster.members = rows.iter().map(|row| row.facts.clone()).collect();
+    (cluster, rows)
 }
 
 /// How far a member's last heartbeat is behind the most advanced one. Heartbeats are up to a second apart, so this
@@ -225,7 +217,7 @@ fn behind_in_journal(shared: &member::Shared, id: MemberId) -> Option<u64> {
     Some(newest.since(status.members.iter().find(|row| row.id == id)?.applied))
 }
 
-impl Row<'_> {
+impl Row {
     /// The report, unless it is from an earlier survey.
     fn current(&self) -> Option<&Report> {
         self.report
@@ -240,61 +232,24 @@ impl Row<'_> {
 
     fn console_url(&self) -> Option<String> {
         let url = match self.report.state {
-            PeerState::NoPeers => format!("{}/console/", self.info.client_urls.first()?),
-            _ => self.report.value.as_ref()?.console_url.clone()?,
+            PeerState::NoPeers => format!("{}/console/", self.facts.client_urls.first()?),
+            _ => self.report.value.as_ref()?.extra.console_url.clone()?,
         };
         Some(url).filter(|url| url.starts_with("http://") || url.starts_with("https://"))
     }
 
     fn role(&self, leader: MemberId) -> &'static str {
-        match self.info {
-            info if info.id == leader => "leader",
-            info if info.id.is_replica() => "replica",
-            info if info.is_learner => "learner",
+        match &self.facts {
+            member if member.id == leader => "leader",
+            member if member.id.is_replica() => "replica",
+            member if member.is_learner => "learner",
             _ => "follower",
-        }
-    }
-
-    /// Converts this row into the description of a member that `doctor`'s checks take as input.
-    fn facts(&self, local: &dyn Member, committed: LogIndex) -> doctor::Member {
-        let id = self.info.id;
-        let examined = self.current().and(self.examined());
-        let signed = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
-        doctor::Member {
-            id,
-            name: self.report.name.clone(),
-            peer_urls: self.info.peer_urls.clone(),
-            client_urls: self.info.client_urls.clone(),
-            is_learner: self.info.is_learner,
-            status: self.current().map(|report| StatusResponse {
-                header: Some(ResponseHeader {
-                    revision: report.revision.0,
-                    ..ResponseHeader::default()
-                }),
-                version: report.version.clone(),
-                leader: report.leader.0,
-                raft_applied_index: (committed - self.behind.unwrap_or(0)).0,
-                db_size: signed(report.file_bytes),
-                db_size_in_use: signed(report.used_bytes),
-                db_size_quota: report.quota_bytes.map_or(-1, signed),
-                ..StatusResponse::default()
-            }),
-            error: why_silent(local.shared(), &local.config().name),
-            is_connected: local.shared().active_since(id).is_some(),
-            knows_replicas: local.shared().knows_replicas(id),
-            clock: local.clock_of(id),
-            metrics: examined.map(|examined| examined.metrics.clone()),
-            host: examined.map(|examined| examined.host.clone()),
-            ..doctor::Member::default()
         }
     }
 
     /// This member's part in the backups, according to its metrics.
     fn backups(&self) -> Value {
-        let metrics = self
-            .current()
-            .and(self.examined())
-            .map(|examined| &examined.metrics);
+        let metrics = self.facts.metrics.as_ref();
         let metric = |name| metrics?.now(name);
         let state = match metrics {
             None => "unknown",
@@ -315,18 +270,12 @@ impl Row<'_> {
         Some(self.examined()?.metrics.quantile(histogram, label, share)? * 1e3)
     }
 
-    fn describe(
-        &self,
-        facts: &doctor::Member,
-        own: Option<&Row<'_>>,
-        leader: MemberId,
-        is_cut_off: bool,
-        state: &State,
-    ) -> Value {
-        let id = self.info.id;
+    fn describe(&self, own: Option<&Row>, leader: MemberId, is_cut_off: bool, state: &State) -> Value {
+        let facts = &self.facts;
+        let id = facts.id;
         let report = self.report.value.as_ref();
         let metric = |name| self.examined()?.metrics.now(name);
-        let round_trip = |own: &Row<'_>| {
+        let round_trip = |own: &Row| {
             own.quantile_ms(
                 "etcd_network_peer_round_trip_time_seconds",
                 &format!("To=\"{id:x}\""),
@@ -346,14 +295,14 @@ impl Row<'_> {
         json!({
             "id": Id(id.0),
             "name": facts.label(),
-            "is_self": own.is_some_and(|own| own.info.id == id),
+            "is_self": own.is_some_and(|own| own.facts.id == id),
             "role": matches!(presence, "up" | "unstarted").then(|| self.role(leader)),
             "state": presence,
             "down_since_ms": lock(&state.down_since_ms).get(&id).filter(|_| !facts.is_up()),
             "report": self.report.state,
             "reported_ms": self.report.at_ms,
             "version": report.map(|report| &report.version),
-            "mainstay_version": report.map(|report| &report.mainstay_version),
+            "mainstay_version": report.map(|report| &report.extra.mainstay_version),
             "peer_urls": facts.peer_urls,
             "client_urls": facts.client_urls,
             "console_url": self.console_url(),
@@ -368,19 +317,19 @@ impl Row<'_> {
             "quota_bytes": report.and_then(|report| report.quota_bytes),
             "memory_bytes": metric("process_resident_memory_bytes"),
             "certificate_expires_ms": certificates.filter_map(|file| file.expiry?.checked_mul(1000)).min(),
-            "stages": report.map_or(&[][..], |report| &report.stages),
+            "stages": report.map_or(&[][..], |report| &report.extra.stages),
         })
     }
 }
 
 /// The current load of the whole cluster. `without` names the members whose requests are missing from it.
-fn figures(rows: &[Row<'_>]) -> Value {
-    let rates = |row: &Row<'_>| row.current()?.rates;
+fn figures(rows: &[Row]) -> Value {
+    let rates = |row: &Row| row.current()?.extra.rates;
     let without = rows
         .iter()
         .filter(|row| rates(row).is_none() && !row.report.name.is_empty());
     let watchers = rows.iter().filter_map(|row| {
-        let metrics = &row.current().and(row.examined())?.metrics;
+        let metrics = row.facts.metrics.as_ref()?;
         metrics.now("etcd_debugging_mvcc_watcher_total")
     });
     json!({
@@ -442,7 +391,7 @@ fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
 
 /// Explains where write latency comes from. The explanation is the worst finding about a disk or the network. If there
 /// is no such finding, it names the longest stage of a write on the slowest member.
-fn latency_verdict(rows: &[Row<'_>], findings: &[Finding]) -> Option<String> {
+fn latency_verdict(rows: &[Row], findings: &[Finding]) -> Option<String> {
     let is_cause = |finding: &&Finding| {
         finding.severity > Severity::Note && matches!(finding.check, "disk-sync" | "round-trip")
     };
@@ -458,7 +407,7 @@ fn latency_verdict(rows: &[Row<'_>], findings: &[Finding]) -> Option<String> {
         ));
     }
     let timed = rows.iter().filter_map(|row| {
-        let stages = &row.current()?.stages;
+        let stages = &row.current()?.extra.stages;
         let longest = stages.iter().max_by(|one, other| one.ms.total_cmp(&other.ms))?;
         Some((
             stages.iter().map(|stage| stage.ms).sum::<f64>(),
@@ -477,7 +426,7 @@ fn latency_verdict(rows: &[Row<'_>], findings: &[Finding]) -> Option<String> {
     })
 }
 
-fn settings(rows: &[Row<'_>]) -> Value {
+fn settings(rows: &[Row]) -> Value {
     let mut by_name: BTreeMap<&str, Vec<Value>> = BTreeMap::new();
     for (row, report) in rows
         .iter()
@@ -495,7 +444,7 @@ fn settings(rows: &[Row<'_>]) -> Value {
         own.extend([
             ("quota-backend-bytes", &quota),
             ("emulated-version", &report.version),
-            ("version", &report.mainstay_version),
+            ("version", &report.extra.mainstay_version),
         ]);
         for (name, value) in own {
             by_name
@@ -509,4 +458,23 @@ fn settings(rows: &[Row<'_>]) -> Value {
         json!({"name": name, "differs": differs, "values": values})
     });
     settings.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_keeps_the_fields_that_version_1_2_sends() {
+        let sent = json!({
+            "version": "3.7.0", "mainstay_version": "1.2.0", "console_url": "http://m1:2379/console/",
+            "leader": u64::MAX, "applied": 7, "revision": 3,
+            "used_bytes": 10, "file_bytes": 20, "quota_bytes": null,
+            "stages": [{"name": "WAL", "ms": 1.5}], "examined": null,
+            "rates": usage_stats::Counts::<f64>::default(),
+        });
+        let report: Report = serde_json::from_str(&sent.to_string()).unwrap();
+        assert_eq!(json!(report), sent);
+        assert!(serde_json::from_str::<Report>("{}").is_ok());
+    }
 }

@@ -21,7 +21,7 @@ use disk::Disk;
 use mvcc::schema;
 use serde::{Deserialize, Serialize};
 use state_machine::Member;
-use types::{LogIndex, MemberId, Term};
+use types::{ClusterId, LogIndex, MemberId, Term};
 use wal::{CommittedReader, SnapshotRecord, Wal, snapfile};
 
 use crate::error::Error;
@@ -147,7 +147,7 @@ pub struct Repair<'a> {
     /// The member's ID.
     pub member_id: MemberId,
     /// Its cluster's ID.
-    pub cluster_id: u64,
+    pub cluster_id: ClusterId,
     /// The other members, voters first.
     others: Vec<Member>,
     /// Whether there are none, not even with an unknown address.
@@ -379,7 +379,7 @@ impl<'a> Repair<'a> {
             return Err(Obstacle::lasting("its WAL can't be read"));
         };
         let member_id = MemberId(identity.node_id());
-        let cluster_id = identity.cluster_id();
+        let cluster_id = ClusterId(identity.cluster_id());
         let log = Log::read(dirs)?;
         let mut members = Members::default();
         let mut applied = None;

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use client::page::REPAIRING;
 use disk::{Lock, Open};
+use doubts::Doubt;
 use gocompat::log::LogLine;
 use listener::{Listener, ListenerKind};
 use logging::Log;
@@ -40,6 +41,10 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two attempts is a quarter of the time that we have been trying, within these limits.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// How much more time we ask of systemd with each report of progress. It has to outlast a pause and an attempt.
+const START_EXTENSION: Duration = PAUSE_MAX.saturating_mul(4);
+/// How much of another member's response we look at, since it may end up in our log.
+const RESPONSE_CHARS_MAX: usize = 200;
 /// A cluster that has committed nothing for this long has no quorum to lose. It may be waiting for our snapshot.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// How long a running member waits before it downloads its backups for another trial.
@@ -49,19 +54,20 @@ const REST: Duration = Duration::from_secs(60);
 /// How many pages we read at a time to see whether the damage has gone.
 const RECHECK_PAGES: u64 = 256;
 
-/// The file that makes the next start try a repair first. With an index checkpoint, it wouldn't notice the damage.
-fn marker(dirs: &Directories) -> PathBuf {
-    dirs.data.join("member/damaged")
-}
-
 /// The damage that the previous process has found, if it is still there.
-pub fn marked_damage(dirs: &Directories) -> Option<String> {
-    dirs.disk.metadata(&marker(dirs)).ok()??;
+pub fn recorded_damage(dirs: &Directories) -> Option<String> {
+    // Opening the member reports the error.
+    let recorded = doubts::read(&*dirs.disk, &dirs.data).ok()?;
+    if !recorded.contains(&Doubt::DamagedPage) {
+        return None;
+    }
     find_damage(dirs)
 }
 
-pub fn remove_marker(dirs: &Directories) {
-    drop(dirs.disk.remove_file(&marker(dirs)));
+/// If this fails, the next start merely checks the data file once more.
+pub fn forget_damage(dirs: &Directories) {
+    let is_damage = |doubt: &Doubt| *doubt == Doubt::DamagedPage;
+    drop(doubts::remove(&*dirs.disk, &dirs.data, is_damage));
 }
 
 /// What has become of a damaged data file during a start.
@@ -112,19 +118,10 @@ impl Stopped<'_> {
             .as_ref()
             .is_none_or(|file| file.is_at(&path).unwrap_or(true))
         {
-            let is_free = self
-                .dirs
-                .disk
-                .open(&path, Open::Read)
-                .and_then(|file| file.try_lock(Lock::Exclusive));
-            let attempt = match is_free {
-                Ok(false) => Err(Obstacle::Passing(
-                    "another process is using the data file".to_owned(),
-                )),
-                _ => Repair::new(self.dirs, self.repairs_max, unix_ms()),
-            };
+            let attempt = self.begin_attempt();
             if let (Ok(repair), None) = (&attempt, &transport) {
-                others.ids = (repair.cluster_id, repair.member_id);
+                others.cluster_id = repair.cluster_id.0;
+                others.member_id = repair.member_id;
                 transport = Some(self.listen(repair, &receiver)?);
             }
             match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
@@ -149,7 +146,7 @@ impl Stopped<'_> {
                 }
                 Err(Obstacle::Passing(reason)) => {
                     let text = "waiting for a good copy of the data file";
-                    logging::notify_systemd_status(text, Some(4 * PAUSE_MAX));
+                    logging::notify_systemd_status(text, Some(START_EXTENSION));
                     reasons.report(text, &reason, log);
                     *lock(&receiver.reason) =
                         "no good copy is available yet, and its log says why".to_owned();
@@ -163,11 +160,22 @@ impl Stopped<'_> {
         Ok(Outcome::Replaced)
     }
 
+    fn begin_attempt(&self) -> Result<Repair<'_>, Obstacle> {
+        let file = self.dirs.disk.open(&self.dirs.data_file(), Open::Read);
+        let is_free = file.and_then(|file| file.try_lock(Lock::Exclusive));
+        if matches!(is_free, Ok(false)) {
+            return Err(Obstacle::Passing(
+                "another process is using the data file".to_owned(),
+            ));
+        }
+        Repair::new(self.dirs, self.repairs_max, unix_ms())
+    }
+
     /// Starts a transport that accepts nothing but snapshots.
     fn listen(&self, repair: &Repair<'_>, receiver: &Arc<Inbox>) -> std::io::Result<Transport> {
         let options = rafthttp::Options {
             member_id: repair.member_id,
-            cluster_id: repair.cluster_id,
+            cluster_id: repair.cluster_id.0,
             version: self.config.line.release(),
             peer_urls: self.config.advertise_peer_urls.clone(),
             dialer: self.dialer.clone(),
@@ -218,7 +226,7 @@ pub fn wait_for_turn(
         let _alone = lock(&WAITING);
         let began = Instant::now();
         let dirs = auto_cluster::directories(&common.config, &disk::RealDisk::shared());
-        drop(dirs.disk.open(&marker(&dirs), Open::WriteOrCreate));
+        drop(doubts::add(&*dirs.disk, &dirs.data, Doubt::DamagedPage));
         if common.config.auto_repair_limit == 0 {
             let line = thread_log.error("this member can't repair itself");
             return line.text("reason", "--auto-repair-limit is 0").emit();
@@ -226,15 +234,13 @@ pub fn wait_for_turn(
             std::thread::sleep(REST);
         }
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
-        others.ids = (common.shared.cluster_id, common.shared.member_id);
-        // `stuck` is the commit index that has been short of our log since some time.
+        others.cluster_id = common.shared.cluster_id;
+        others.member_id = common.shared.member_id;
         let mut reasons = auto_cluster::Reasons::new();
-        let mut stuck = None::<(LogIndex, Instant)>;
+        let mut stall = None;
         while common.views.load().db.damage().is_some() {
-            let committed = common.shared.raft_status.committed();
-            stuck = (stuck.filter(|(index, _)| *index == committed))
-                .or((common.shared.durable() > committed).then(|| (committed, Instant::now())));
-            let is_stuck = stuck.is_some_and(|(_, since)| since.elapsed() > STUCK_AFTER);
+            stall = Stall::follow(stall, &common.shared);
+            let is_stuck = stall.is_some_and(|stall| stall.since.elapsed() > STUCK_AFTER);
             // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
             let is_leaving = &common.driver.is_leaving_for_repair;
             is_leaving.store(true, Ordering::SeqCst);
@@ -253,6 +259,27 @@ pub fn wait_for_turn(
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
         log.error("this member can't repair itself").error(error).emit();
+    }
+}
+
+/// A time in which our log has had uncommitted entries, and the cluster has committed none of them.
+#[derive(Clone, Copy)]
+struct Stall {
+    committed: LogIndex,
+    since: Instant,
+}
+
+impl Stall {
+    fn follow(previous: Option<Stall>, shared: &member::Shared) -> Option<Stall> {
+        let committed = shared.raft_status.committed();
+        match previous {
+            Some(stall) if stall.committed == committed => Some(stall),
+            _ if shared.durable() > committed => Some(Stall {
+                committed,
+                since: Instant::now(),
+            }),
+            _ => None,
+        }
     }
 }
 
@@ -275,19 +302,10 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     if shared.journal.is_some() {
         return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
     }
-    let is_spared = |answers: &dyn Fn(&MemberId) -> bool| {
-        let members = &shared.cluster_info().members;
-        let ids = members.iter().map(|member| member.id);
-        let running = BTreeSet::from_iter(ids.filter(|id| shared.active_since(*id).is_some() && answers(id)));
-        // A cluster of two never has a vote to spare, but must not be left with a member that serves nothing.
-        let awaits_nobody = members
-            .iter()
-            .all(|it| it.is_learner || it.id == shared.member_id || running.contains(&it.id));
-        is_stuck || can_spare(shared.member_id, members, &running) || shared.is_sidelined() && awaits_nobody
-    };
-    (others.answering, others.one_is_repairing) = (Vec::new(), false);
+    others.answering.clear();
+    others.one_is_repairing = false;
     // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.
-    if is_spared(&|_| true) {
+    if is_stuck || is_dispensable(shared, |_| true) {
         let rows = common.views.load().db.clone();
         let source =
             Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(others, &rows);
@@ -298,11 +316,23 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     }
     if others.one_is_repairing {
         passing("another member is being repaired")
-    } else if !is_spared(&|id| others.answering.contains(id)) {
+    } else if !is_stuck && !is_dispensable(shared, |id| others.answering.contains(id)) {
         passing("the cluster would lose its quorum")
     } else {
         Ok(())
     }
+}
+
+/// Whether the cluster can do without this member, if it relies on the connected members for which `answers` is true.
+fn is_dispensable(shared: &member::Shared, answers: impl Fn(&MemberId) -> bool) -> bool {
+    let members = &shared.cluster_info().members;
+    let ids = members.iter().map(|member| member.id);
+    let running = BTreeSet::from_iter(ids.filter(|id| shared.active_since(*id).is_some() && answers(id)));
+    // A cluster of two never has a vote to spare, but must not be left with a member that serves nothing.
+    let awaits_nobody = members
+        .iter()
+        .all(|it| it.is_learner || it.id == shared.member_id || running.contains(&it.id));
+    can_spare(shared.member_id, members, &running) || (shared.is_sidelined() && awaits_nobody)
 }
 
 /// Whether the data file is intact after all, as when its storage has only been away for a moment. A restart is then the
@@ -328,8 +358,9 @@ struct Others<'a> {
     dialer: &'a Dialer,
     dirs: &'a Directories,
     backups: Option<&'a backup::Settings>,
-    /// The IDs of our cluster and our member.
-    ids: (u64, MemberId),
+    /// Our own IDs. A stopped member only learns them from its WAL, but does so before it asks anybody.
+    cluster_id: u64,
+    member_id: MemberId,
     /// `None` while the member is running, and only asks.
     inbox: Option<(&'a Inbox, Receiver<Arrival>)>,
     /// The members that have answered, and can store new entries.
@@ -347,7 +378,8 @@ impl<'a> Others<'a> {
             dialer,
             dirs,
             backups,
-            ids: (0, MemberId::NONE),
+            cluster_id: 0,
+            member_id: MemberId::NONE,
             inbox: None,
             answering: Vec::new(),
             one_is_repairing: false,
@@ -356,14 +388,14 @@ impl<'a> Others<'a> {
         }
     }
 
-    fn call(&mut self, member: &Member, index: Option<LogIndex>) -> Result<Witness, Obstacle> {
-        let (cluster_id, member_id) = self.ids;
-        let body = serde_json::json!(Request {
-            cluster_id,
-            member_id,
-            index
-        })
-        .to_string();
+    /// Sends a [`Request`], notes what the response says about that member, and returns its body.
+    fn call(&mut self, member: &Member, index: Option<LogIndex>) -> Result<String, Obstacle> {
+        let request = Request {
+            cluster_id: self.cluster_id,
+            member_id: self.member_id,
+            index,
+        };
+        let body = serde_json::json!(request).to_string();
         let mut response = Err(String::new());
         for url in &member.peer_urls {
             let call = Call {
@@ -378,9 +410,14 @@ impl<'a> Others<'a> {
             self.answering.push(member.id);
         }
         self.one_is_repairing |= response.header(REPAIRING_HEADER).is_some();
-        let text = String::from_iter(String::from_utf8_lossy(&response.body).trim().chars().take(200));
+        let text = String::from_iter(
+            String::from_utf8_lossy(&response.body)
+                .trim()
+                .chars()
+                .take(RESPONSE_CHARS_MAX),
+        );
         match response.status {
-            200 => serde_json::from_str(&text).map_err(|error| Obstacle::Passing(error.to_string())),
+            200 => Ok(text),
             404 => Err(Obstacle::Lasting(
                 "it runs etcd, which has no checksums".to_owned(),
             )),
@@ -392,7 +429,8 @@ impl<'a> Others<'a> {
 
 impl Sources for Others<'_> {
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
-        self.call(member, Some(index))
+        let offer = self.call(member, Some(index))?;
+        serde_json::from_str(&offer).map_err(|error| Obstacle::Passing(error.to_string()))
     }
 
     fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle> {
@@ -402,7 +440,7 @@ impl Sources for Others<'_> {
         // The transport ends a transfer that stalls.
         let mut is_receiving = false;
         loop {
-            logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX));
+            logging::notify_systemd_status("repairing the data file", Some(START_EXTENSION));
             match arrivals.recv_timeout(ANSWER_TIMEOUT) {
                 Ok(Arrival::Began(from)) => is_receiving |= from == member.id,
                 Ok(Arrival::File(from, path)) if from == member.id => return Ok(path),
@@ -420,7 +458,9 @@ impl Sources for Others<'_> {
     }
 
     fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
-        let archive = self.backups.map(|backups| backups.location.archive(self.ids.0));
+        let archive = self
+            .backups
+            .map(|backups| backups.location.archive(self.cluster_id));
         archive.as_ref().map_or(Ok(None), newest_backup)
     }
 
@@ -437,11 +477,11 @@ impl Sources for Others<'_> {
         let is_stopped = self.inbox.is_some();
         let progress = |_, _, _| {
             if is_stopped {
-                logging::notify_systemd_status("repairing the data file", Some(4 * PAUSE_MAX));
+                logging::notify_systemd_status("repairing the data file", Some(START_EXTENSION));
             }
         };
         let path = self.dirs.data_file().with_extension("tmp.repair");
-        let archive = backups.location.archive(self.ids.0);
+        let archive = backups.location.archive(self.cluster_id);
         let saved = restore_backup(&archive, &identities, &backups.work_dir, &progress, &path);
         if self.inbox.is_none() {
             let again = Obstacle::Passing("they have been tried within the last hour".to_owned());
@@ -470,14 +510,12 @@ impl Waiter for Inbox {
     }
 
     fn kind(&self) -> (&'static str, Gauge) {
-        (
-            REPAIRING,
-            (
-                "mainstay_data_file_damaged",
-                "Whether the data file is damaged.",
-                1,
-            ),
-        )
+        let gauge = Gauge {
+            name: "mainstay_data_file_damaged",
+            help: "Whether the data file is damaged.",
+            value: 1,
+        };
+        (REPAIRING, gauge)
     }
 }
 

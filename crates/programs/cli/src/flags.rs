@@ -40,8 +40,6 @@ pub(crate) struct Flag {
     pub(crate) kind: Kind,
     pub(crate) default: &'static str,
     pub(crate) help: &'static str,
-    /// Set for a flag that still works, but that the help no longer shows.
-    is_hidden: bool,
 }
 
 /// What a flag's value looks like, for the help and for errors.
@@ -62,7 +60,6 @@ pub(crate) const fn flag(name: &'static str, kind: Kind, default: &'static str, 
         kind,
         default,
         help,
-        is_hidden: false,
     }
 }
 
@@ -94,21 +91,13 @@ impl Flag {
         }
     }
 
-    pub(crate) const fn hidden(self) -> Flag {
-        Flag {
-            is_hidden: true,
-            ..self
-        }
-    }
-
     /// Converts the flag to a clap argument. Set `is_page` if the argument is for a help page or a completion script,
     /// and not for parsing. It then shows a boolean flag simply as `--flag`, without the optional `=true`.
     fn arg(&self, is_page: bool) -> Arg {
         let arg = Arg::new(self.name)
             .long(self.name)
             .short(self.short)
-            .help(self.help)
-            .hide(self.is_hidden);
+            .help(self.help);
         if is_page && self.default == "false" {
             return arg.action(ArgAction::SetTrue);
         }
@@ -161,8 +150,6 @@ pub(crate) struct Command {
     pub(crate) usage: &'static str,
     pub(crate) help: &'static str,
     pub(crate) flags: &'static [Flag],
-    /// Whether the command is only kept for existing scripts.
-    pub(crate) is_hidden: bool,
 }
 
 /// A command without flags of its own.
@@ -176,18 +163,10 @@ pub(crate) const fn command(
         usage,
         help,
         flags: &[],
-        is_hidden: false,
     }
 }
 
 impl Command {
-    pub(crate) const fn hidden(self) -> Command {
-        Command {
-            is_hidden: true,
-            ..self
-        }
-    }
-
     pub(crate) const fn flags(self, flags: &'static [Flag]) -> Command {
         Command { flags, ..self }
     }
@@ -440,9 +419,9 @@ impl Tool {
                     return error;
                 };
                 let tip = match name.as_str() {
-                    "--output" | "-o" if words == ["export"] => "give the file's name after the prefix",
+                    "--output" | "-o" if words == ["export"] => "give the file's name after the key",
                     "--json" | "--output" | "-o" => "use '-w json'",
-                    "--prefix" if matches!(words, ["undo" | "ls" | "tree" | "export"]) => {
+                    "--prefix" if matches!(words, ["ls" | "tree"]) => {
                         "the argument is always a prefix, so leave out '--prefix'"
                     }
                     _ if matches!(words, ["lock" | "elect"]) => {
@@ -534,7 +513,6 @@ impl Tool {
             "--help"
         };
         clap::Command::new(command.path[command.path.len() - 1])
-            .hide(command.is_hidden)
             .about(command.help)
             .override_usage(format!("{program} {path} {}", command.usage))
             .args(command.flags.iter().map(|flag| self.arg(flag, is_page)))
@@ -627,13 +605,8 @@ pub(crate) fn parse_radix(value: &str, radix: u32) -> Result<i64, String> {
 
 /// Parses a member ID in hexadecimal. The error messages match Go's.
 pub(crate) fn parse_id(value: &str) -> Result<MemberId, String> {
-    parse_unsigned(value, 16).map(MemberId)
-}
-
-/// Parses an unsigned number. The error messages match Go's.
-pub(crate) fn parse_unsigned(value: &str, radix: u32) -> Result<u64, String> {
-    let error = match u64::from_str_radix(value, radix) {
-        Ok(id) if !value.starts_with('+') => return Ok(id),
+    let error = match u64::from_str_radix(value, 16) {
+        Ok(id) if !value.starts_with('+') => return Ok(MemberId(id)),
         Err(error) if *error.kind() == std::num::IntErrorKind::PosOverflow => "value out of range",
         _ => "invalid syntax",
     };

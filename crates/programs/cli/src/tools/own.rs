@@ -74,6 +74,7 @@ pub const SYNONYMS: &[(&str, &str)] = &[
     ("config", "context"),
 ];
 
+/// A form whose values need no check beyond that of the flag's kind.
 const fn form(flags: &'static [&'static str], placeholder: &'static str, example: &'static str) -> ValueForm {
     checked(flags, placeholder, example, |_| None)
 }
@@ -92,9 +93,13 @@ const fn checked(
     }
 }
 
+/// Says what is wrong if `value` isn't among `choices`. An empty choice must come last, and isn't shown.
 fn one_of(choices: &[&str], value: &str) -> Option<String> {
-    (!choices.contains(&value))
-        .then(|| format!("the choices are {}", choices.join(", ").trim_end_matches(", ")))
+    if choices.contains(&value) {
+        return None;
+    }
+    let list = choices.join(", ");
+    Some(format!("the choices are {}", list.trim_end_matches(", ")))
 }
 
 #[rustfmt::skip]
@@ -165,8 +170,13 @@ const FORMER: &[(&str, &str, &str)] = &[
 /// Converts an error in a command line, with better advice if an earlier release would have understood that line.
 pub(super) fn explain_former(error: clap::Error, args: &[String]) -> Failure {
     let own = args.iter().take_while(|arg| *arg != "--");
-    let has = |word: &str| word.is_empty() || own.clone().any(|arg| arg.split('=').next() == Some(word));
-    match FORMER.iter().find(|(command, old, _)| has(command) && has(old)) {
+    let words: Vec<&str> = own.filter_map(|arg| arg.split('=').next()).collect();
+    // The order matters, because 'get backup' reads a key.
+    let is_used = |command: &str, old: &str| {
+        let position = words.iter().position(|word| *word == old);
+        position.is_some_and(|at| command.is_empty() || words[..at].contains(&command))
+    };
+    match FORMER.iter().find(|(command, old, _)| is_used(command, old)) {
         Some((_, old, new)) if error.use_stderr() => {
             Failure::bad_args(format!("{old} no longer exists; use {new} instead"))
         }
@@ -182,8 +192,8 @@ pub(super) fn check_empty_values(parsed: &Parsed) -> Result<(), Failure> {
         _ => return Ok(()),
     };
     let is_empty =
-        |flag: &&&str| parsed.is_on_command_line(flag) && parsed.list(flag).concat().trim().is_empty();
-    let what = match SELECTORS.iter().find(is_empty) {
+        |flag: &str| parsed.is_on_command_line(flag) && parsed.list(flag).concat().trim().is_empty();
+    let what = match SELECTORS.iter().find(|flag| is_empty(flag)) {
         Some(flag) => format!("--{flag}"),
         None if takes_name && parsed.args.iter().any(String::is_empty) => "an argument".to_owned(),
         None => return Ok(()),
@@ -218,6 +228,7 @@ mod tests {
             ("undo a --identity k", Some("--backup-key-file")),
             ("recover --typo -- --join=a", None),
             ("get --keep", None),
+            ("get backup --typo", None),
         ] {
             let args = Vec::from_iter(line.split(' ').map(String::from));
             let failure = explain_former(MAINSTAY.parse("mainstay", &args).map(drop).unwrap_err(), &args);

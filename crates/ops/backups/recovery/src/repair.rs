@@ -16,7 +16,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use backup::age::Identity;
 use backup::{Archive, Inventory, Moment, OnProgress, Restorer};
-use bbolt::{Db, Scrub};
+use bbolt::Scrub;
 use disk::Disk;
 use mvcc::schema;
 use serde::{Deserialize, Serialize};

@@ -84,7 +84,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "accept a replay with another revision than the cluster had",
         "crates/ops/backups/backup/src/restore/replay.rs",
-        "revision != mark.revision",
+        "revision != sample.revision",
         "false",
         "backup/lib a_replay",
     ),
@@ -97,7 +97,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "date changes before they happened",
-        "crates/ops/backups/backup/src/archiver/marks.rs",
+        "crates/ops/backups/backup/src/archiver/samples.rs",
         "now.unix_seconds + 1",
         "now.unix_seconds",
         SIMULATION,

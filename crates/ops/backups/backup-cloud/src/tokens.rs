@@ -30,16 +30,26 @@ impl TokenFile {
     pub(crate) fn from_env() -> Option<TokenFile> {
         let builder = AmazonS3Builder::from_env();
         let get = |key| builder.get_config_value(&key);
-        let web_identity = get(Key::RoleArn).and(get(Key::WebIdentityTokenFile));
-        let pod_identity = get(Key::ContainerCredentialsFullUri)
-            .and(get(Key::ContainerAuthorizationTokenFile))
-            .filter(|_| get(Key::ContainerCredentialsRelativeUri).is_none());
-        Some(TokenFile {
-            is_for_header: web_identity.is_none(),
-            path: web_identity
-                .or(pod_identity)
-                .filter(|_| get(Key::AccessKeyId).is_none())?,
-        })
+        if get(Key::AccessKeyId).is_some() {
+            return None;
+        }
+        if get(Key::RoleArn).is_some()
+            && let Some(path) = get(Key::WebIdentityTokenFile)
+        {
+            return Some(TokenFile {
+                path,
+                is_for_header: false,
+            });
+        }
+        let is_pod_identity = get(Key::ContainerCredentialsRelativeUri).is_none()
+            && get(Key::ContainerCredentialsFullUri).is_some();
+        if is_pod_identity && let Some(path) = get(Key::ContainerAuthorizationTokenFile) {
+            return Some(TokenFile {
+                path,
+                is_for_header: true,
+            });
+        }
+        None
     }
 
     /// Fails if the token is malformed. An unreadable file passes, because the library reports that itself.
@@ -70,13 +80,19 @@ pub(crate) fn is_malformed(path: &str, body: &[u8]) -> bool {
     if body.len() as u64 <= VALUE_BYTES_MAX
         && let Ok(json) = serde_json::from_slice::<Value>(body)
     {
-        let seconds = |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok());
-        let mut tokens = TOKEN_FIELDS.iter().filter_map(|name| json[name].as_str());
-        return tokens.any(|token| has_control(token.as_bytes()))
-            || EXPIRY_FIELDS
-                .iter()
-                .any(|name| seconds(&json[name]) > Some(EXPIRY_SECONDS_MAX));
+        return is_malformed_json(&json);
     }
+    is_malformed_xml(&text)
+}
+
+fn is_malformed_json(json: &Value) -> bool {
+    let seconds_of = |value: &Value| value.as_u64().or_else(|| value.as_str()?.parse().ok());
+    let mut tokens = TOKEN_FIELDS.iter().filter_map(|name| json[name].as_str());
+    let mut expiries = EXPIRY_FIELDS.iter().filter_map(|name| seconds_of(&json[name]));
+    tokens.any(|token| has_control(token.as_bytes())) || expiries.any(|seconds| seconds > EXPIRY_SECONDS_MAX)
+}
+
+fn is_malformed_xml(text: &str) -> bool {
     TOKEN_FIELDS
         .iter()
         .filter_map(|name| text.split_once(&format!("<{name}>"))?.1.split("</").next())

@@ -53,17 +53,12 @@ impl Guard {
     /// Reads what the member with this data directory remembers about a target. This doesn't touch the target.
     pub fn load(data_dir: &Path, location: &Location) -> Arc<Guard> {
         let path = data_dir.join(MEMORY_FILE);
-        let text = File::open(&path).and_then(|file| io::read_to_string(file.take(MEMORY_BYTES_MAX)));
-        let saved: Option<BTreeMap<String, serde_json::Value>> = match text {
-            Err(error) if error.kind() == ErrorKind::NotFound => Some(BTreeMap::new()),
-            text => text.ok().and_then(|text| serde_json::from_str(&text).ok()),
+        let saved = read_memory(&path);
+        let known = match &saved {
+            Some(saved) => saved.get(&location.url).copied().unwrap_or_default(),
+            // Whatever we can't read was written by a member that has made backups.
+            None => Known::Used,
         };
-        // Whatever we can't read was written by a member that has made backups.
-        let parse = |(url, value)| (url, serde_json::from_value(value).unwrap_or(Known::Used));
-        let saved = saved.map(|saved| BTreeMap::from_iter(saved.into_iter().map(parse)));
-        let known = (saved.as_ref()).map_or(Known::Used, |saved| {
-            saved.get(&location.url).copied().unwrap_or_default()
-        });
         Arc::new(Guard {
             url: location.url.clone(),
             known: Mutex::new(known),
@@ -156,6 +151,23 @@ impl Guard {
     }
 }
 
+/// What the member knows about each URL, or `None` if the file is unreadable.
+fn read_memory(path: &Path) -> Option<BTreeMap<String, Known>> {
+    let file = match File::open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Some(BTreeMap::new()),
+        Err(_) => return None,
+    };
+    let text = io::read_to_string(file.take(MEMORY_BYTES_MAX)).ok()?;
+    let values: BTreeMap<String, serde_json::Value> = serde_json::from_str(&text).ok()?;
+    let mut memory = BTreeMap::new();
+    for (url, value) in values {
+        // For a target that it had used, version 1.2 stored the name of the mark.
+        memory.insert(url, serde_json::from_value(value).unwrap_or(Known::Used));
+    }
+    Some(memory)
+}
+
 impl Location {
     /// Declares that this is the right place for backups, although it has none. Creates a missing directory.
     pub fn mark(&self) -> Result<(), Error> {
@@ -199,15 +211,18 @@ struct Guarded {
 impl Guarded {
     /// Makes a request. The volume may go away at any moment, so we check for it both before and afterwards.
     fn request<T>(&self, request: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        let check = || match self.guard.known() != Known::Used || self.inner.has_our_files()? {
-            true => Ok(()),
-            false => Err(io::Error::other(Unmarked {
-                command: self.inner.command("mark"),
-            })),
-        };
-        check()?;
+        self.check_volume()?;
         let result = request();
-        check().and(result)
+        self.check_volume()?;
+        result
+    }
+
+    fn check_volume(&self) -> io::Result<()> {
+        if self.guard.known() == Known::Used && !self.inner.has_our_files()? {
+            let command = self.inner.command("mark");
+            return Err(io::Error::other(Unmarked { command }));
+        }
+        Ok(())
     }
 }
 

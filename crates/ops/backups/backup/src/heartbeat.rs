@@ -15,6 +15,7 @@ use crate::log::name::{Chain, Folder};
 use crate::name::PART;
 use crate::point::Point;
 
+/// How many consecutive numbers share a folder.
 const FOLDER_NUMBERS: u64 = 1000;
 /// How many heartbeats survive pruning, so that a reader finds one even if its listing is slow.
 const KEPT: u64 = 8;
@@ -51,16 +52,20 @@ impl Heartbeat {
     }
 
     fn parse(name: &str) -> Option<Heartbeat> {
-        let mut parts = name.strip_suffix(".beat")?.split('_');
-        let beat = Heartbeat {
-            number: parts.next()?.parse().ok()?,
-            interval: Duration::from_secs(parts.next()?.strip_suffix('s')?.parse::<u32>().ok()?.into()),
-            nonce: u32::from_str_radix(parts.next()?, 16).ok()?,
-            end: Folder::parse(parts.next()?)
-                .map(|folder| folder.chain)
-                .zip(Point::parse(parts.next()?)),
-            idle: Point::parse(parts.next()?),
+        let parts: Vec<&str> = name.strip_suffix(".beat")?.split('_').collect();
+        let [number, interval, nonce, chain, end, idle] = parts[..] else {
+            return None;
         };
+        let interval_seconds: u32 = interval.strip_suffix('s')?.parse().ok()?;
+        let chain = Folder::parse(chain).map(|folder| folder.chain);
+        let beat = Heartbeat {
+            number: number.parse().ok()?,
+            interval: Duration::from_secs(interval_seconds.into()),
+            nonce: u32::from_str_radix(nonce, 16).ok()?,
+            end: chain.zip(Point::parse(end)),
+            idle: Point::parse(idle),
+        };
+        // This tells a part that is empty from one that is malformed.
         (beat.name() == name).then_some(beat)
     }
 }

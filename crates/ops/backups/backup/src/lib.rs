@@ -16,6 +16,7 @@
 //! - `log` reads and writes the log archive ([`Archive::store_log`]), and `inventory` works out which time spans can be
 //!   restored ([`Archive::inventory`]).
 //! - `restore` rebuilds the state at a given [`Moment`] ([`Restorer`]), using `replayer` to apply the entries.
+//!   It also lists the `changes` to keys, for `mainstay history` and `mainstay undo` ([`Restorer::changes`]).
 //! - `archiver` has the state machine that decides when a member does its share of the work ([`Archiver`]), and the
 //!   [`Worker`] that does it. `schedule` defines when a backup is due.
 //! - `target` is the storage interface, which `directory` and `bucket` implement, and `age` encrypts the files.
@@ -34,6 +35,7 @@ mod archiver;
 #[cfg(feature = "cloud")]
 mod bucket;
 mod catalog;
+mod changes;
 mod checksum;
 mod compression;
 mod directory;
@@ -41,7 +43,6 @@ mod draft;
 mod error;
 mod guard;
 mod heartbeat;
-mod history;
 mod inventory;
 mod location;
 mod log;
@@ -69,15 +70,15 @@ pub use archiver::{
     Action, Archiver, ArchiverOptions, Input, Lane, Observation, Outcome, Output, Time, Worker,
 };
 pub use catalog::{Catalog, Entry, State, check_encryption};
+pub use changes::{Change, ChangeKind, ChangeTracker, Search, Values};
 pub use checksum::{OnProgress, write_snapshot};
 pub use draft::{Cluster, Draft, MemberHash, Voter};
 pub use error::Error;
 pub use guard::Guard;
 pub use heartbeat::Heartbeat;
-pub use history::{Change, ChangeKind, History};
 pub use inventory::{Gap, Inventory, Span};
 pub use location::Location;
-pub use log::format::{Decoder, FILE_MARKS_MAX, Header, Mark, fingerprint};
+pub use log::format::{Decoder, FILE_SAMPLES_MAX, Header, TimeSample, fingerprint};
 pub use log::name::{Chain, Folder, LogFile};
 pub use loss::Loss;
 pub use manifest::{Comparison, Content, Manifest};

@@ -1,9 +1,9 @@
 //! Records that a cluster went on without data that its backups already had, in `<cluster ID>/losses/` in the target.
 //!
 //! That happens after a start without the data, a rollback, `--force-new-cluster` on a stale member, or a restore with
-//! the old token. The evidence fades as the new history overtakes the old one, so the member that notices writes an
-//! empty file. Retention then keeps the old history. Until a second file says that the loss is accepted, `doctor`
-//! reports it, and a restore doesn't choose between the histories.
+//! the old token. The evidence fades as the new timeline overtakes the old one, so the member that notices writes an
+//! empty file. Retention then keeps the old timeline. Until a second file says that the loss is accepted, `doctor`
+//! reports it, and a restore doesn't choose between the timelines.
 
 use std::io;
 
@@ -14,9 +14,9 @@ use crate::point::Point;
 /// Data that the backup target has, but that the cluster went on without.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// The newest state of the history that was left behind.
+    /// The newest state of the timeline that was left behind.
     pub end: Point,
-    /// The cluster ID under which that history is stored.
+    /// The cluster ID under which that timeline is stored.
     pub cluster_id: u64,
     /// Whether the cluster started again with no data at all.
     pub was_emptied: bool,

@@ -19,49 +19,50 @@ use crate::target::RECORDS_FOLDER;
 /// The replacement records in a target.
 #[derive(Debug, Default)]
 pub struct Replacements {
-    /// The number in the name of each record, by the IDs of the old and the new cluster.
-    numbers: BTreeMap<(u64, u64), u64>,
+    /// The records that haven't been reversed.
+    records: BTreeSet<Record>,
     names: BTreeSet<String>,
 }
 
 impl Replacements {
     fn of(names: BTreeSet<String>) -> Replacements {
         let mut numbers = BTreeMap::new();
-        for (pair, number) in names.iter().filter_map(|name| parse(name)) {
-            numbers.insert(pair, number.max(numbers.get(&pair).copied().unwrap_or(0)));
+        for (record, number) in names.iter().filter_map(|name| parse(name)) {
+            let highest = numbers.entry(record).or_insert(number);
+            *highest = number.max(*highest);
         }
-        Replacements { numbers, names }
+        // Version 1.2 reversed a record by writing the opposite one with a higher number.
+        let mut records = BTreeSet::new();
+        for (record, number) in &numbers {
+            let opposite = Record {
+                old: record.new,
+                new: record.old,
+            };
+            if numbers.get(&opposite).is_none_or(|other| other < number) {
+                records.insert(*record);
+            }
+        }
+        Replacements { records, names }
     }
 
-    /// The clusters that are recorded as replacing the cluster `old`. Version 1.2 reversed a record by writing the opposite
-    /// one with a higher number.
+    /// The clusters that are recorded as replacing the cluster `old`.
     fn recorded_for(&self, old: u64) -> impl Iterator<Item = u64> {
-        let records = self.numbers.range((old, 0)..=(old, u64::MAX));
-        records.filter_map(move |((_, new), number)| {
-            (Some(number) > self.numbers.get(&(*new, old))).then_some(*new)
-        })
-    }
-
-    /// The clusters that the cluster `id` has replaced.
-    fn before(&self, id: u64) -> BTreeSet<u64> {
-        let older = self.numbers.keys().map(|(old, _)| *old);
-        older
-            .filter(|old| self.recorded_for(*old).any(|new| new == id))
-            .collect()
+        self.records
+            .iter()
+            .filter(move |record| record.old == ClusterId(old))
+            .map(|record| record.new.0)
     }
 
     /// The records that have led to the cluster `id`, through any number of recoveries.
     pub fn leading_to(&self, id: u64) -> BTreeSet<Record> {
         let mut found = BTreeSet::new();
-        let mut pending = vec![id];
+        let mut pending = vec![ClusterId(id)];
         while let Some(new) = pending.pop() {
-            let older = self.before(new).into_iter();
-            pending.extend(older.filter(|old| {
-                found.insert(Record {
-                    old: ClusterId(*old),
-                    new: ClusterId(new),
-                })
-            }));
+            for record in &self.records {
+                if record.new == new && found.insert(*record) {
+                    pending.push(record.old);
+                }
+            }
         }
         found
     }
@@ -71,12 +72,12 @@ impl Replacements {
         let mut found = BTreeSet::new();
         let mut pending = vec![id];
         while let Some(old) = pending.pop() {
-            let holds = |new: &u64| *new != id && !self.names.contains(&disregard_name(old, *new));
-            pending.extend(
-                self.recorded_for(old)
-                    .filter(holds)
-                    .filter(|new| found.insert(*new)),
-            );
+            for new in self.recorded_for(old) {
+                let is_disregarded = self.names.contains(&disregard_name(old, new));
+                if new != id && !is_disregarded && found.insert(new) {
+                    pending.push(new);
+                }
+            }
         }
         found
     }
@@ -142,11 +143,15 @@ fn disregard_name(old: u64, new: u64) -> String {
     format!("{old:016x}-disregards-{new:016x}")
 }
 
-/// Returns the IDs of the old and the new cluster, and the record's number.
-fn parse(name: &str) -> Option<((u64, u64), u64)> {
+/// Returns the record with this name, and its number.
+fn parse(name: &str) -> Option<(Record, u64)> {
     let (new, rest) = name.split_once("-replaces-")?;
     let (old, number) = rest.split_once('.')?;
-    Some(((cluster_id(old)?, cluster_id(new)?), number.parse().ok()?))
+    let record = Record {
+        old: ClusterId(cluster_id(old)?),
+        new: ClusterId(cluster_id(new)?),
+    };
+    Some((record, number.parse().ok()?))
 }
 
 #[cfg(test)]

@@ -440,11 +440,11 @@ fn pruning_keeps_foreign_damaged_and_new_unfinished_files() {
 #[test]
 fn each_change_names_a_revision_with_its_value_also_after_compactions() {
     let fixture = Fixture::new(&[""]);
-    let (mut history, mut snapshots, mut found) = (History::default(), Vec::new(), Vec::new());
+    let (mut tracker, mut snapshots, mut found) = (ChangeTracker::default(), Vec::new(), Vec::new());
     for script in ["a=1 b=2 c=3 d=4", "", "-a d=5 -b compact c=6 -c"] {
         fixture.apply(script);
         snapshots.push(fixture.draft().snapshot);
-        for change in history.advance(snapshots.last().unwrap(), ALL).unwrap() {
+        for change in tracker.advance(snapshots.last().unwrap(), ALL).unwrap() {
             let read = |snapshot: &Snapshot| snapshot.range((&change.key, &[]), change.readable_at?).ok();
             let pairs = snapshots.iter().find_map(read).unwrap();
             let value = mvcc::Record::decode(&pairs[0]).unwrap().value;

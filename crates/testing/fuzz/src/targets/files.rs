@@ -170,8 +170,8 @@ pub fn log_file(data: &[u8]) {
         .map_or(0, |at| at as u32 + 1);
     let file = [GZIP, b"MSTYLOG1", &header_bytes.to_be_bytes(), data].concat();
     if let Ok(mut decoder) = backup::Decoder::new(Box::new(io::Cursor::new(file))) {
-        while let Ok(Some((entry, mark))) = decoder.next_entry() {
-            assert!(entry.index <= mark.index);
+        while let Ok(Some((entry, sample))) = decoder.next_entry() {
+            assert!(entry.index <= sample.index);
             backup::fingerprint(&entry);
         }
     }

@@ -3,12 +3,12 @@
 //!
 //! Members don't exchange messages about backups. Instead, each member checks the target when its turn comes, and does
 //! whatever is still missing. `uploader` extends the log archive, `scheduler` takes and prunes full backups, `pulse`
-//! writes heartbeats, and `worker` performs the I/O for all three. `marks` records when entries were applied, and
+//! writes heartbeats, and `worker` performs the I/O for all three. `samples` records when entries were applied, and
 //! `protocol` defines the shared types.
 
-mod marks;
 mod protocol;
 mod pulse;
+mod samples;
 mod scheduler;
 #[cfg(test)]
 mod tests;
@@ -17,10 +17,10 @@ mod worker;
 
 use types::{LogIndex, Revision};
 
-use marks::Marks;
 use protocol::Context;
 pub use protocol::{Action, ArchiverOptions, Input, Lane, Observation, Outcome, Output, Time};
 use pulse::Pulse;
+use samples::Samples;
 use scheduler::Scheduler;
 use uploader::Uploader;
 pub use worker::Worker;
@@ -33,7 +33,7 @@ pub use worker::Worker;
 /// not delete any WAL segment until it receives the first [`Output::HoldWal`].
 pub struct Archiver {
     options: ArchiverOptions,
-    marks: Marks,
+    samples: Samples,
     /// `None` if the log archive is turned off.
     uploader: Option<Uploader>,
     scheduler: Scheduler,
@@ -47,7 +47,7 @@ impl Archiver {
     /// An archiver that knows nothing about the target yet.
     pub fn new(options: ArchiverOptions, now: Time) -> Archiver {
         Archiver {
-            marks: Marks::default(),
+            samples: Samples::default(),
             uploader: options.log_schedule.map(|schedule| Uploader::new(schedule, now)),
             scheduler: Scheduler::new(now),
             pulse: Pulse::default(),
@@ -57,11 +57,11 @@ impl Archiver {
         }
     }
 
-    /// Processes one input. Read the clock *after* taking the observation, or a time mark could include a change that
+    /// Processes one input. Read the clock *after* taking the observation, or a time sample could include a change that
     /// happened after its time.
     pub fn handle(&mut self, input: Input, seen: &Observation, now: Time) -> Vec<Output> {
         if self.uploader.is_some() {
-            self.marks.observe(seen, now);
+            self.samples.observe(seen, now);
         }
         self.ready_revision = self.ready_revision.or(seen.is_ready.then_some(seen.revision));
         let cx = &mut Context {
@@ -86,7 +86,7 @@ impl Archiver {
                 if let Ok(Outcome::Uploaded(file)) = &result {
                     self.pulse.note_upload(file);
                 }
-                uploader.done(result, &mut self.marks, cx);
+                uploader.done(result, &mut self.samples, cx);
             }
             (Input::Done(Lane::Heartbeat, result), uploader) => {
                 self.pulse
@@ -97,7 +97,7 @@ impl Archiver {
             (Input::Tick | Input::Done(Lane::Log, _), _) => {}
         }
         if let Some(uploader) = &mut self.uploader {
-            uploader.tick(&self.marks, cx);
+            uploader.tick(&self.samples, cx);
         }
         let request = self
             .uploader
@@ -132,11 +132,11 @@ impl Archiver {
             .uploader
             .as_ref()
             .is_some_and(|uploader| !uploader.is_following());
-        is_waiting && self.marks.backlog_bytes() >= self.options.backlog_bytes
+        is_waiting && self.samples.backlog_bytes() >= self.options.backlog_bytes
     }
 
     /// The time of the oldest change that is not yet archived as far as this member knows, in seconds since 1970.
     pub fn waiting_since(&self) -> Option<i64> {
-        self.marks.first_from(LogIndex::ZERO).map(|oldest| oldest.time)
+        self.samples.first_from(LogIndex::ZERO).map(|oldest| oldest.time)
     }
 }

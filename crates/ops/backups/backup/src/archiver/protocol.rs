@@ -11,7 +11,7 @@ use crate::catalog::Catalog;
 use crate::error::Error;
 use crate::heartbeat::Heartbeat;
 use crate::inventory::{Gap, Inventory};
-use crate::log::format::Mark;
+use crate::log::format::TimeSample;
 use crate::log::name::{Folder, LogFile};
 use crate::loss::Loss;
 use crate::manifest::Comparison;
@@ -182,17 +182,17 @@ pub enum Action {
     FindEnd(Option<LogFile>),
     /// Reads the WAL entry at the given index, and yields [`Outcome::Entry`].
     ///
-    /// The mark identifies a committed entry at or after that index. The WAL reader needs such an entry to tell
+    /// The sample identifies a committed entry at or after that index. The WAL reader needs such an entry to tell
     /// committed entries from those that a later leader overwrote.
-    ReadEntry(LogIndex, Mark),
+    ReadEntry(LogIndex, TimeSample),
     /// Lists the full backups. Yields [`Outcome::Catalog`].
     ListBackups,
-    /// Uploads the entries after `from` up to the last mark. Yields [`Outcome::Uploaded`] or [`Outcome::EntriesMissing`].
+    /// Uploads the entries after `from` up to the last sample. Yields [`Outcome::Uploaded`] or [`Outcome::EntriesMissing`].
     #[allow(missing_docs)]
     Upload {
         folder: Folder,
         from: Point,
-        marks: Vec<Mark>,
+        samples: Vec<TimeSample>,
     },
     /// Lists the full backups and the log files. Yields [`Outcome::Inventory`].
     ListAll,

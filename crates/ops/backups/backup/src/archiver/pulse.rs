@@ -51,7 +51,8 @@ impl Pulse {
 
     /// Returns since when the member has been running with a leader.
     pub(super) fn observe(&mut self, seen: &Observation, now: Instant) -> Option<Instant> {
-        let was_paused = now.saturating_since(std::mem::replace(&mut self.ticked_at, now)) > TICK_MAX;
+        let was_paused = now.saturating_since(self.ticked_at) > TICK_MAX;
+        self.ticked_at = now;
         let since = self.connected_since.filter(|_| !was_paused).unwrap_or(now);
         self.connected_since = (seen.is_connected() && !seen.is_stopped).then_some(since);
         self.connected_since
@@ -60,13 +61,14 @@ impl Pulse {
     pub(super) fn tick(&mut self, cx: &mut Context<'_>) {
         let is_due = self.connected_since.is_some() && cx.now.monotonic >= self.next_at;
         if !self.is_busy && (is_due || self.is_owing()) {
-            (self.is_busy, self.next_at) = (true, cx.now.monotonic + interval(cx));
+            self.is_busy = true;
+            self.next_at = cx.now.monotonic + interval(cx);
             cx.outputs
                 .push(Output::Run(Lane::Heartbeat, Action::FindHeartbeat));
         }
     }
 
-    /// `end` is the last log file, if it is known to belong to this member's history.
+    /// `end` is the last log file, if it is known to belong to this member's timeline.
     pub(super) fn done(
         &mut self,
         result: Result<Outcome, Error>,
@@ -76,9 +78,9 @@ impl Pulse {
         match result {
             Ok(Outcome::LastHeartbeat(found)) => {
                 self.has_target_changed |= found < self.last || self.failure == Some("unmarked");
-                let is_covered = self.last.is_some() && found > self.last;
+                let has_other_writer = self.last.is_some() && found > self.last;
                 self.last = found;
-                if self.uploaded.is_some() || !is_covered && self.connected_since.is_some() {
+                if self.uploaded.is_some() || (!has_other_writer && self.connected_since.is_some()) {
                     self.announcing = self.uploaded;
                     let action = Action::Beat(self.next(end, cx));
                     return cx.outputs.push(Output::Run(Lane::Heartbeat, action));
@@ -91,12 +93,14 @@ impl Pulse {
             Ok(_) => unreachable!("the outcome belongs to an action of this lane"),
             Err(error) => {
                 let pause = RETRY_PAUSE_MAX.min(interval(cx) / 2);
-                (self.is_busy, self.next_at) = (false, cx.now.monotonic + pause);
+                self.is_busy = false;
+                self.next_at = cx.now.monotonic + pause;
                 self.failure = Some(error.cause());
                 return cx.outputs.push(Output::Failed(Lane::Heartbeat, error, pause));
             }
         }
-        (self.is_busy, self.failure) = (false, None);
+        self.is_busy = false;
+        self.failure = None;
         cx.outputs.push(Output::Succeeded(Lane::Heartbeat));
     }
 
@@ -105,26 +109,33 @@ impl Pulse {
         let last = self.last.as_ref();
         let has_log = cx.options.log_schedule.is_some();
         let known = last.and_then(|last| last.end).filter(|_| has_log);
-        let is_news = |(chain, point): &(Chain, Point)| {
-            known.is_none_or(|(known_chain, known)| {
-                *chain >= known_chain && point.index > known.index
-                    || *chain != known_chain && self.uploaded.is_some()
-            })
-        };
         let is_archived = !has_log || end.is_some_and(|end| end.to.index == cx.seen.applied);
+        let idle = if is_archived { self.idle(cx) } else { None };
         Heartbeat {
             number: last.map_or(0, |last| last.number.saturating_add(1)),
-            end: end
-                .map(|end| (end.folder.chain, end.to))
-                .filter(is_news)
-                .or(known),
-            idle: self
-                .idle(cx)
-                .filter(|_| is_archived)
-                .or(last.and_then(|last| last.idle)),
+            end: self.end_to_announce(end, known),
+            idle: idle.or(last.and_then(|last| last.idle)),
             interval: interval(cx),
             nonce: 0,
         }
+    }
+
+    /// Chooses between the end of the log archive as this member knows it, and the one in the last heartbeat.
+    fn end_to_announce(
+        &self,
+        own: Option<&LogFile>,
+        known: Option<(Chain, Point)>,
+    ) -> Option<(Chain, Point)> {
+        let Some(own) = own else { return known };
+        let chain = own.folder.chain;
+        if let Some((known_chain, known_end)) = known {
+            let is_further = chain >= known_chain && own.to.index > known_end.index;
+            let has_uploaded_elsewhere = chain != known_chain && self.uploaded.is_some();
+            if !is_further && !has_uploaded_elsewhere {
+                return known;
+            }
+        }
+        Some((chain, own.to))
     }
 
     /// The member's state, with the last time at which the cluster is known to have had no newer one. A member that is

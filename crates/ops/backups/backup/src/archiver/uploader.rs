@@ -22,12 +22,12 @@ use api::clock::Instant;
 use types::{LogIndex, Term};
 use wal::EntryKind;
 
-use super::marks::Marks;
 use super::protocol::{Action, Context, Lane, Outcome, Output, RETRY_PAUSE_MIN, Request, Time};
+use super::samples::Samples;
 use crate::catalog::{Catalog, FUTURE_SECONDS_MAX, check_encryption};
 use crate::error::Error;
 use crate::inventory::Gap;
-use crate::log::format::{Mark, fingerprint};
+use crate::log::format::{TimeSample, fingerprint};
 use crate::log::name::{Chain, Folder, LogFile};
 use crate::loss::Loss;
 use crate::name::BackupId;
@@ -61,9 +61,9 @@ pub(super) struct Uploader {
     pub(super) request: Option<Request>,
     failed_at: Option<Instant>,
     retry_pause: Duration,
-    /// A temporary limit on the number of time marks in a log file, and thereby on its size. It is set after a larger
+    /// A temporary limit on the number of time samples in a log file, and thereby on its size. It is set after a larger
     /// file didn't fit into the work directory.
-    marks_max: Option<usize>,
+    samples_max: Option<usize>,
     stopping: Option<Stopping>,
     /// When the last action ended.
     active_at: Instant,
@@ -82,19 +82,19 @@ enum State {
         end: LogFile,
         folder: Folder,
         point: Point,
-        mark: Mark,
+        sample: TimeSample,
     },
     Uploading {
         end: LogFile,
         folder: Folder,
-        marks: usize,
+        samples: usize,
     },
     RecordingLoss(Obstacle),
     ListingBackups(Obstacle),
     /// We are comparing the last candidate backup in `search` with the WAL, to see whether a chain can start from it.
     CheckingRoot {
         search: RootSearch,
-        mark: Mark,
+        sample: TimeSample,
     },
     StartingChain(Obstacle),
     Stopped,
@@ -161,7 +161,7 @@ impl Uploader {
             request: None,
             failed_at: None,
             retry_pause: RETRY_PAUSE_MIN,
-            marks_max: None,
+            samples_max: None,
             stopping: None,
             active_at: now.monotonic,
             watch_pause: schedule.interval(),
@@ -199,28 +199,28 @@ impl Uploader {
         }
     }
 
-    pub(super) fn tick(&mut self, marks: &Marks, cx: &mut Context<'_>) {
+    pub(super) fn tick(&mut self, samples: &Samples, cx: &mut Context<'_>) {
         let State::Idle { not_before } = self.state else {
             return;
         };
         if cx.now.monotonic < not_before {
             return;
         }
-        if self.is_due(marks, cx) {
+        if self.is_due(samples, cx) {
             self.state = run(Action::FindEnd(self.end.clone()), State::FindingEnd, cx);
         } else if self.stopping.is_some() {
             self.state = stopped(Ok(()), cx);
-        } else if is_idle_leader(marks, cx) && cx.has_waited(self.active_at, self.watch_pause) {
+        } else if is_idle_leader(samples, cx) && cx.has_waited(self.active_at, self.watch_pause) {
             self.state = run(Action::FindEnd(self.end.clone()), State::Watching, cx);
         }
     }
 
     /// Whether this member should upload now. An upload interval begins with the oldest unarchived change, and normally
     /// each member's turn comes during the last quarter of that interval.
-    fn is_due(&self, marks: &Marks, cx: &Context<'_>) -> bool {
+    fn is_due(&self, samples: &Samples, cx: &Context<'_>) -> bool {
         let seen = cx.seen;
         let interval = self.schedule.interval();
-        let Some(oldest) = marks.oldest() else {
+        let Some(oldest) = samples.oldest() else {
             return false;
         };
         if self.stopping.is_some() || seen.is_stopped {
@@ -230,25 +230,32 @@ impl Uploader {
             return seen.is_ready || seen.is_readable;
         };
         let share = cx.options.backlog_bytes / seen.running.len().max(1) as u64;
-        if marks.backlog_bytes() >= cx.options.backlog_bytes + share * u64::from(cx.place()) {
+        if samples.backlog_bytes() >= cx.options.backlog_bytes + share * u64::from(cx.place()) {
             return true;
         }
         match cx.delay(&self.schedule) {
             // This member applied these entries late, so it doesn't know when they were written. Another member may
             // know, so we give the others one interval to upload the entries first.
-            _ if oldest.mark.is_late && seen.has_peers => {
+            _ if oldest.sample.is_late && seen.has_peers => {
                 let is_overdue = cx.now.unix_seconds - end.to.time >= interval.as_secs() as i64;
                 (is_overdue || cx.has_waited(oldest.since, interval))
                     && self.failed_at.is_none_or(|at| cx.has_waited(at, interval))
             }
-            Some(delay) if !oldest.mark.is_late => cx.has_waited(oldest.since, interval * 3 / 4 + delay / 3),
+            Some(delay) if !oldest.sample.is_late => {
+                cx.has_waited(oldest.since, interval * 3 / 4 + delay / 3)
+            }
             // Two cases remain, and in both we upload at once. If there is no leader, the cluster may be about to be
             // lost. If this is the only member, there is nobody else who could have more accurate times.
             _ => true,
         }
     }
 
-    pub(super) fn done(&mut self, result: Result<Outcome, Error>, marks: &mut Marks, cx: &mut Context<'_>) {
+    pub(super) fn done(
+        &mut self,
+        result: Result<Outcome, Error>,
+        samples: &mut Samples,
+        cx: &mut Context<'_>,
+    ) {
         let state = std::mem::replace(&mut self.state, State::Stopped);
         self.active_at = cx.now.monotonic;
         let next = match (state, result) {
@@ -257,9 +264,9 @@ impl Uploader {
                 let place = |file: &LogFile| (file.folder.chain, file.to.index);
                 if let Ok(Outcome::End(Some((found, _)))) = result
                     && Some(place(&found)) > self.end.as_ref().map(place)
-                    && is_idle_leader(marks, cx)
+                    && is_idle_leader(samples, cx)
                 {
-                    marks.reopen(cx.seen, cx.now);
+                    samples.reopen(cx.seen, cx.now);
                     self.watch_pause = cx.options.schedule.interval().min(2 * self.watch_pause);
                 }
                 Ok(State::Idle {
@@ -268,18 +275,18 @@ impl Uploader {
             }
             (State::FindingEnd, Ok(Outcome::End(None))) => self.on_obstacle(Obstacle::NoLogFiles, cx),
             (State::FindingEnd, Ok(Outcome::End(Some((end, folder))))) => {
-                self.check_end(end, folder, marks, cx)
+                self.check_end(end, folder, samples, cx)
             }
             (
                 State::CheckingEnd {
                     end,
                     folder,
                     point,
-                    mark,
+                    sample,
                 },
                 Ok(Outcome::Entry(entry)),
             ) => {
-                match relation_by_entry(&point, &mark, entry.as_ref()) {
+                match relation_by_entry(&point, &sample, entry.as_ref()) {
                     // The log file ends with the empty entry that starts a term. Such an entry has no request ID, so
                     // its fingerprint could also match in a different history. We therefore compare the start of the
                     // file with the WAL as well.
@@ -288,35 +295,35 @@ impl Uploader {
                             && entry.is_some_and(|entry| entry.data.is_empty()) =>
                     {
                         let point = end.from;
-                        Ok(compare_with_wal(end, folder, point, mark, cx))
+                        Ok(compare_with_wal(end, folder, point, sample, cx))
                     }
                     Relation::Missing if point != end.to => {
-                        self.on_end(end, folder, Relation::Same, marks, cx)
+                        self.on_end(end, folder, Relation::Same, samples, cx)
                     }
-                    relation => self.on_end(end, folder, relation, marks, cx),
+                    relation => self.on_end(end, folder, relation, samples, cx),
                 }
             }
             (State::Uploading { .. }, Ok(Outcome::Uploaded(file))) => {
                 // Disk space may have been freed, so allow a larger file next time.
-                self.marks_max = self.marks_max.map(|max| 2 * max);
-                self.set_end(file, marks, cx);
+                self.samples_max = self.samples_max.map(|max| 2 * max);
+                self.set_end(file, samples, cx);
                 Ok(self.rest(Duration::ZERO, cx))
             }
             (State::Uploading { end, .. }, Ok(Outcome::EntriesMissing)) => {
                 self.on_obstacle(Obstacle::EntriesMissing(end.folder.chain, end.to), cx)
             }
-            // The log file didn't fit into the work directory, so retry with a smaller one. A file ends at a time mark
-            // (see `log::format`), so we shorten it by keeping only the first quarter of its marks.
+            // The log file didn't fit into the work directory, so retry with a smaller one. A file ends at a time sample
+            // (see `log::format`), so we shorten it by keeping only the first quarter of its samples.
             (
                 State::Uploading {
                     end,
                     folder,
-                    marks: count @ 2..,
+                    samples: count @ 2..,
                 },
                 Err(Error::WorkDir { .. }),
             ) => {
-                self.marks_max = Some(count.div_ceil(4));
-                self.continue_chain(end, folder, marks, cx)
+                self.samples_max = Some(count.div_ceil(4));
+                self.continue_chain(end, folder, samples, cx)
             }
             (State::RecordingLoss(obstacle), Ok(Outcome::LossRecorded(_))) => {
                 self.block(obstacle, cx).is_recorded = true;
@@ -324,13 +331,13 @@ impl Uploader {
             }
             (State::ListingBackups(obstacle), Ok(Outcome::Catalog(catalog))) => {
                 let search = self.root_search(obstacle, catalog, cx);
-                self.check_next_root(search, marks, cx)
+                self.check_next_root(search, samples, cx)
             }
-            (State::CheckingRoot { mut search, mark }, Ok(Outcome::Entry(entry))) => {
+            (State::CheckingRoot { mut search, sample }, Ok(Outcome::Entry(entry))) => {
                 let (id, point) = search.candidates.pop().expect("the candidate that was checked");
-                match relation_by_entry(&point, &mark, entry.as_ref()) {
+                match relation_by_entry(&point, &sample, entry.as_ref()) {
                     Relation::Same => start_chain(&search, id, point, cx),
-                    _ => self.check_next_root(search, marks, cx),
+                    _ => self.check_next_root(search, samples, cx),
                 }
             }
             (State::StartingChain(obstacle), Ok(Outcome::Uploaded(file))) => {
@@ -347,7 +354,7 @@ impl Uploader {
                         cause,
                     }));
                 }
-                self.set_end(file, marks, cx);
+                self.set_end(file, samples, cx);
                 Ok(self.rest(Duration::ZERO, cx))
             }
             (_, Err(error)) => Err(error),
@@ -360,16 +367,16 @@ impl Uploader {
         &mut self,
         end: LogFile,
         folder: Folder,
-        marks: &mut Marks,
+        samples: &mut Samples,
         cx: &mut Context<'_>,
     ) -> Result<State, Error> {
         if self.end.as_ref() == Some(&end) {
-            return self.on_end(end, folder, Relation::Same, marks, cx);
+            return self.on_end(end, folder, Relation::Same, samples, cx);
         }
         let point = end.to;
-        match mark_for(&point, marks, cx) {
-            Ok(mark) => Ok(compare_with_wal(end, folder, point, mark, cx)),
-            Err(relation) => self.on_end(end, folder, relation, marks, cx),
+        match sample_for(&point, samples, cx) {
+            Ok(sample) => Ok(compare_with_wal(end, folder, point, sample, cx)),
+            Err(relation) => self.on_end(end, folder, relation, samples, cx),
         }
     }
 
@@ -378,7 +385,7 @@ impl Uploader {
         end: LogFile,
         folder: Folder,
         relation: Relation,
-        marks: &mut Marks,
+        samples: &mut Samples,
         cx: &mut Context<'_>,
     ) -> Result<State, Error> {
         let seen = cx.seen;
@@ -392,13 +399,13 @@ impl Uploader {
         let obstacle = match relation {
             Relation::Same => {
                 if self.end.as_ref() != Some(&end) {
-                    self.set_end(end.clone(), marks, cx);
+                    self.set_end(end.clone(), samples, cx);
                 }
                 // If it is our own clock that is wrong, another member continues the chain while we wait. And a wrong time
                 // is better than a lost change, in case this is our last chance.
-                let may_wait = self.stopping.is_none() && seen.is_connected() && self.is_due(marks, cx);
+                let may_wait = self.stopping.is_none() && seen.is_connected() && self.is_due(samples, cx);
                 if !may_wait || point.time <= cx.now.unix_seconds + FUTURE_SECONDS_MAX {
-                    return self.continue_chain(end, folder, marks, cx);
+                    return self.continue_chain(end, folder, samples, cx);
                 }
                 Obstacle::InTheFuture(chain, point)
             }
@@ -434,32 +441,40 @@ impl Uploader {
         &mut self,
         end: LogFile,
         folder: Folder,
-        marks: &Marks,
+        samples: &Samples,
         cx: &mut Context<'_>,
     ) -> Result<State, Error> {
-        if !self.is_due(marks, cx) {
+        if !self.is_due(samples, cx) {
             return Ok(self.rest(Duration::ZERO, cx));
         }
         check_encryption(end.is_encrypted, &cx.options.encrypt_to)?;
-        let mut marks = marks.of_next_file(&end.to, cx.seen.durable);
-        let Some(first) = marks.first() else {
-            // There is nothing to upload yet, because this member's WAL isn't synced up to the first time mark.
+        let mut samples = samples.of_next_file(&end.to, cx.seen.durable);
+        let Some(first) = samples.first() else {
+            // There is nothing to upload yet, because this member's WAL isn't synced up to the first time sample.
             return Ok(self.rest(RETRY_PAUSE_MIN, cx));
         };
         assert!(
             first.index > end.to.index,
-            "all marks of a new log file come after the end of the archive"
+            "all samples of a new log file come after the end of the archive"
         );
         // Lift the limit once the whole backlog fits into one file.
-        self.marks_max = self.marks_max.filter(|max| marks.len() > *max);
-        marks.truncate(self.marks_max.unwrap_or(usize::MAX));
+        self.samples_max = self.samples_max.filter(|max| samples.len() > *max);
+        samples.truncate(self.samples_max.unwrap_or(usize::MAX));
         let from = end.to;
         let state = State::Uploading {
             end,
             folder,
-            marks: marks.len(),
+            samples: samples.len(),
         };
-        Ok(run(Action::Upload { folder, from, marks }, state, cx))
+        Ok(run(
+            Action::Upload {
+                folder,
+                from,
+                samples,
+            },
+            state,
+            cx,
+        ))
     }
 
     /// Notes an obstacle. The wait starts over if it is a new one, or if this member has no leader.
@@ -539,13 +554,13 @@ impl Uploader {
     fn check_next_root(
         &mut self,
         mut search: RootSearch,
-        marks: &Marks,
+        samples: &Samples,
         cx: &mut Context<'_>,
     ) -> Result<State, Error> {
         while let Some(&(_, point)) = search.candidates.last() {
-            if let Ok(mark) = mark_for(&point, marks, cx) {
-                let state = State::CheckingRoot { search, mark };
-                return Ok(run(Action::ReadEntry(point.index, mark), state, cx));
+            if let Ok(sample) = sample_for(&point, samples, cx) {
+                let state = State::CheckingRoot { search, sample };
+                return Ok(run(Action::ReadEntry(point.index, sample), state, cx));
             }
             search.candidates.pop();
         }
@@ -584,8 +599,8 @@ impl Uploader {
         Ok(self.wait(cx))
     }
 
-    fn set_end(&mut self, file: LogFile, marks: &mut Marks, cx: &mut Context<'_>) {
-        marks.set_archived(file.to.index);
+    fn set_end(&mut self, file: LogFile, samples: &mut Samples, cx: &mut Context<'_>) {
+        samples.set_archived(file.to.index);
         cx.outputs.push(Output::HoldWal(file.to.index));
         cx.outputs.push(Output::Archived(file.to));
         (self.end, self.blocked, self.request) = (Some(file), None, None);
@@ -650,22 +665,28 @@ impl Obstacle {
 }
 
 /// Whether this member leads, and has seen all of the cluster's entries in the archive.
-fn is_idle_leader(marks: &Marks, cx: &Context<'_>) -> bool {
+fn is_idle_leader(samples: &Samples, cx: &Context<'_>) -> bool {
     let seen = cx.seen;
     let leads = seen.is_ready && !seen.is_stopped && seen.leader == seen.own;
-    leads && seen.applied >= seen.committed && marks.oldest().is_none()
+    leads && seen.applied >= seen.committed && samples.oldest().is_none()
 }
 
 /// Starts reading this member's WAL entry at `point`, in order to compare it with the archive. `point` is the start or
 /// the end of the last log file.
-fn compare_with_wal(end: LogFile, folder: Folder, point: Point, mark: Mark, cx: &mut Context<'_>) -> State {
+fn compare_with_wal(
+    end: LogFile,
+    folder: Folder,
+    point: Point,
+    sample: TimeSample,
+    cx: &mut Context<'_>,
+) -> State {
     let state = State::CheckingEnd {
         end,
         folder,
         point,
-        mark,
+        sample,
     };
-    run(Action::ReadEntry(point.index, mark), state, cx)
+    run(Action::ReadEntry(point.index, sample), state, cx)
 }
 
 fn start_chain(
@@ -686,36 +707,36 @@ fn start_chain(
     let action = Action::Upload {
         folder: Folder { chain, part: 0 },
         from,
-        marks: Vec::new(),
+        samples: Vec::new(),
     };
     Ok(run(action, State::StartingChain(search.obstacle), cx))
 }
 
-/// Finds the time mark that the WAL reader needs to read the entry at `point`. If we can already tell how `point`
+/// Finds the time sample that the WAL reader needs to read the entry at `point`. If we can already tell how `point`
 /// relates to this member's log without reading the entry, returns that relation as `Err`.
-fn mark_for(point: &Point, marks: &Marks, cx: &Context<'_>) -> Result<Mark, Relation> {
-    let mark = marks
+fn sample_for(point: &Point, samples: &Samples, cx: &Context<'_>) -> Result<TimeSample, Relation> {
+    let sample = samples
         .first_from(point.index)
-        .filter(|mark| mark.index <= cx.seen.durable);
-    let mark = mark.ok_or(Relation::Ahead)?;
+        .filter(|sample| sample.index <= cx.seen.durable);
+    let sample = sample.ok_or(Relation::Ahead)?;
     // Each entry creates at most one revision. So the histories must have forked if the revision fell between `point`
-    // and `mark`, or rose by more than the number of entries between them. This detects a member that started without
+    // and `sample`, or rose by more than the number of entries between them. This detects a member that started without
     // its data, even if the WAL no longer has the entry.
-    let revisions = u64::try_from(mark.revision.0.saturating_sub(point.revision.0));
-    match revisions.is_ok_and(|revisions| revisions <= mark.index.since(point.index)) {
-        true => Ok(mark),
+    let revisions = u64::try_from(sample.revision.0.saturating_sub(point.revision.0));
+    match revisions.is_ok_and(|revisions| revisions <= sample.index.since(point.index)) {
+        true => Ok(sample),
         false => Err(Relation::Forked),
     }
 }
 
-fn relation_by_entry(point: &Point, mark: &Mark, entry: Option<&wal::Entry>) -> Relation {
+fn relation_by_entry(point: &Point, sample: &TimeSample, entry: Option<&wal::Entry>) -> Relation {
     match entry {
         Some(entry) if fingerprint(entry) == point.fingerprint => Relation::Same,
         // Each founder writes the entries that add the first members by itself, and releases encode them differently.
         Some(entry) if entry.term == Term(1) && entry.kind == EntryKind::ConfChange => Relation::Missing,
         Some(_) => Relation::Forked,
         // The WAL lacks the entry because this member received exactly that state as a snapshot.
-        None if (mark.index, mark.revision) == (point.index, point.revision) => Relation::Same,
+        None if (sample.index, sample.revision) == (point.index, point.revision) => Relation::Same,
         None => Relation::Missing,
     }
 }

@@ -41,18 +41,22 @@ impl Worker<'_> {
     pub fn run(&mut self, action: Action) -> Result<Outcome, Error> {
         match action {
             Action::FindEnd(known) => self.archive.log_end(known.as_ref()).map(Outcome::End),
-            Action::ReadEntry(index, mark) => {
+            Action::ReadEntry(index, sample) => {
                 let entries = self
                     .wal
-                    .read(index, (mark.index, mark.term))
+                    .read(index, (sample.index, sample.term))
                     .map_err(Error::Wal)?;
                 let entry = entries.and_then(|mut entries| entries.next()).transpose();
                 entry.map(Outcome::Entry).map_err(Error::Wal)
             }
             Action::ListBackups => self.archive.catalog().map(Outcome::Catalog),
-            Action::Upload { folder, from, marks } => {
+            Action::Upload {
+                folder,
+                from,
+                samples,
+            } => {
                 let rules = self.rules;
-                self.upload(folder, &Header { from, marks, rules })
+                self.upload(folder, &Header { from, samples, rules })
             }
             Action::ListAll => self.archive.inventory().map(Outcome::Inventory),
             Action::BackUp => self.back_up(),
@@ -72,7 +76,7 @@ impl Worker<'_> {
 
     fn upload(&mut self, folder: Folder, header: &Header) -> Result<Outcome, Error> {
         let mut entries = None;
-        if let Some(last) = header.marks.last() {
+        if let Some(last) = header.samples.last() {
             let read = self.wal.read(header.from.index + 1, (last.index, last.term));
             entries = read.map_err(Error::Wal)?;
             if entries.is_none() {

@@ -4,7 +4,7 @@
 use types::LogIndex;
 use wal::Entry;
 
-use super::format::{Decoder, Mark, fingerprint};
+use super::format::{Decoder, TimeSample, fingerprint};
 use super::name::LogFile;
 use crate::archive::Archive;
 use crate::error::Error;
@@ -14,8 +14,8 @@ use crate::replayer::Rules;
 /// An archived entry.
 pub(crate) struct Archived {
     pub(crate) entry: Entry,
-    /// The first time mark at or after the entry. The entry was applied no later than this mark's time.
-    pub(crate) mark: Mark,
+    /// The first time sample at or after the entry. The entry was applied no later than this sample's time.
+    pub(crate) sample: TimeSample,
     pub(crate) rules: Rules,
 }
 
@@ -60,13 +60,13 @@ impl<'a, Open: Fn(&LogFile) -> Result<Decoder, Error>> Entries<'a, Open> {
             .next_entry()
             .map_err(|error| self.archive.damaged_log(file, error))?;
         self.index = decoder.index;
-        Ok(next.map(|(entry, mark)| {
+        Ok(next.map(|(entry, sample)| {
             if entry.index == file.to.index {
                 self.fingerprint = fingerprint(&entry);
             }
             Archived {
                 entry,
-                mark,
+                sample,
                 rules: decoder.header.rules,
             }
         }))

@@ -30,13 +30,13 @@ const ZSTD_FOLLOWS: &[u8; 8] = b"MSTYZSTD";
 const HEADER_BYTES_MAX: u32 = 1 << 20;
 /// No entry can be larger, because this is the limit for Raft messages between members.
 const ENTRY_BYTES_MAX: u32 = 512 << 20;
-/// The maximum number of time marks in one file. The limit keeps the header small, and splits a backlog into several
+/// The maximum number of time samples in one file. The limit keeps the header small, and splits a backlog into several
 /// files.
-pub const FILE_MARKS_MAX: usize = 600;
+pub const FILE_SAMPLES_MAX: usize = 600;
 
-/// A time mark, which records the last entry that a member had applied before a given second began.
+/// A time sample, which records the last entry that a member had applied before a given second began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Mark {
+pub struct TimeSample {
     /// The second, as a Unix timestamp.
     pub time: i64,
     /// The index of the entry.
@@ -45,7 +45,7 @@ pub struct Mark {
     pub term: Term,
     /// The revision after the entry.
     pub revision: Revision,
-    /// Whether the entries since the previous mark may have been written long before `time`. This happens, for example,
+    /// Whether the entries since the previous sample may have been written long before `time`. This happens, for example,
     /// when a member catches up after being down.
     pub is_late: bool,
 }
@@ -55,8 +55,9 @@ pub struct Mark {
 pub struct Header {
     /// The state before the first entry.
     pub from: Point,
-    /// At most [`FILE_MARKS_MAX`] time marks, in ascending order. The last mark refers to the file's last entry.
-    pub marks: Vec<Mark>,
+    /// At most [`FILE_SAMPLES_MAX`] time samples, in ascending order. The last sample refers to the file's last entry.
+    #[serde(rename = "marks")]
+    pub samples: Vec<TimeSample>,
     /// The settings of the member that has written the file.
     pub rules: Rules,
 }
@@ -64,10 +65,10 @@ pub struct Header {
 impl Header {
     /// The state after the file's last entry, given that entry's fingerprint.
     pub(crate) fn end(&self, fingerprint: u64) -> Point {
-        self.marks.last().map_or(self.from, |mark| Point {
-            index: mark.index,
-            revision: mark.revision,
-            time: mark.time,
+        self.samples.last().map_or(self.from, |sample| Point {
+            index: sample.index,
+            revision: sample.revision,
+            time: sample.time,
             fingerprint,
         })
     }
@@ -168,17 +169,17 @@ impl Decoder {
         let index = header.from.index;
         let indexes = [index]
             .into_iter()
-            .chain(header.marks.iter().map(|mark| mark.index));
+            .chain(header.samples.iter().map(|sample| sample.index));
         if !indexes.is_sorted_by(|a, b| a < b) {
-            return Err(invalid("its time marks are out of order"));
+            return Err(invalid("its time samples are out of order"));
         }
         Ok(Decoder { input, header, index })
     }
 
-    /// The next entry, and the first mark at or after it.
-    pub fn next_entry(&mut self) -> io::Result<Option<(Entry, Mark)>> {
-        let marks = &self.header.marks;
-        let Some(mark) = marks.get(marks.partition_point(|mark| mark.index <= self.index)) else {
+    /// The next entry, and the first sample at or after it.
+    pub fn next_entry(&mut self) -> io::Result<Option<(Entry, TimeSample)>> {
+        let samples = &self.header.samples;
+        let Some(sample) = samples.get(samples.partition_point(|sample| sample.index <= self.index)) else {
             return Ok(None);
         };
         self.index += 1;
@@ -192,7 +193,7 @@ impl Decoder {
             term: Term(u64::from_be_bytes(read_array(&mut self.input)?)),
             data: read_block(&mut self.input, ENTRY_BYTES_MAX)?.into(),
         };
-        Ok(Some((entry, *mark)))
+        Ok(Some((entry, *sample)))
     }
 }
 

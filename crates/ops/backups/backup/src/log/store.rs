@@ -26,7 +26,7 @@ const SECOND_RESERVE_BYTES: u64 = 8 << 20;
 const ENCODE_BYTES: usize = 64 << 10;
 
 impl Archive {
-    /// Uploads one log file with the entries after `header.from`, up to the last time mark in `header`. Then reads the
+    /// Uploads one log file with the entries after `header.from`, up to the last time sample in `header`. Then reads the
     /// file back to verify it.
     pub fn store_log(
         &self,
@@ -41,7 +41,7 @@ impl Archive {
             buffer: header.encode().into(),
             last: None,
         };
-        let reserve_bytes = if header.marks.len() > 1 {
+        let reserve_bytes = if header.samples.len() > 1 {
             RESERVE_BYTES
         } else {
             SECOND_RESERVE_BYTES

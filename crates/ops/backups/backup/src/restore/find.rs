@@ -6,36 +6,71 @@ use types::{LogIndex, Revision};
 use super::replay::Goal;
 use super::{Restorer, skip_damage};
 use crate::catalog::{Entry, State};
+use crate::changes::{Change, ChangeTracker, Search, Values};
 use crate::error::Error;
-use crate::history::{Change, History};
-use crate::inventory::Span;
+use crate::inventory::{Inventory, Span};
 use crate::snapshot::KeyRange;
 
+const HOUR: i64 = 3600;
+const DAY: i64 = 24 * HOUR;
+/// How many seconds the first rounds of a search go back.
+const SEARCH_PERIODS: [i64; 3] = [HOUR, DAY, 14 * DAY];
+
+impl Inventory {
+    /// The values of [`Search::since`] to try in turn, when looking for the last changes before the time `until`. Replaying
+    /// is slow, so each round goes further back than the one before. The last value is `i64::MIN`, which covers everything.
+    pub fn search_starts(&self, until: i64) -> Vec<i64> {
+        let mut starts = SEARCH_PERIODS.map(|period| until.saturating_sub(period)).to_vec();
+        starts.retain(|since| self.catalog.entries.iter().any(|entry| entry.id.time < *since));
+        starts.push(i64::MIN);
+        starts
+    }
+}
+
 impl Restorer<'_> {
-    /// Calls `found` for each change since the time `since`, oldest first. `found` also receives an upper bound on the
+    /// Calls `found` for each change that `search` selects, oldest first. `found` also receives an upper bound on the
     /// time of the change. Damaged files are skipped, and a warning is returned for each of them.
-    pub fn find(
+    pub fn changes(
         &self,
-        range: KeyRange<'_>,
-        since: i64,
+        search: Search<'_>,
         found: &mut dyn FnMut(i64, Change),
     ) -> Result<Vec<String>, Error> {
-        self.search(History::default(), range, since, found)
+        let tracker = match search.values {
+            Values::Included => ChangeTracker::with_values(),
+            Values::Omitted => ChangeTracker::default(),
+        };
+        self.search(tracker, search.range, search.since, &mut |time, mut change| {
+            // etcd doesn't stamp its entries, but the log archive knows roughly when they were applied. A full backup
+            // only knows that a change came before it.
+            if change.origin.unix_ms.is_none() && !change.is_inferred {
+                change.origin.unix_ms = Some(time as u64 * 1000);
+                change.origin.is_approximate = true;
+            }
+            if search.only.is_none_or(|kind| kind == change.kind) {
+                found(time, change);
+            }
+        })
     }
 
-    /// Like [`Restorer::find`], but also fills in the old and new value of each change.
-    pub fn find_with_values(
+    /// Like [`Restorer::changes`], for all changes in a range and without their values.
+    pub(crate) fn find(
         &self,
         range: KeyRange<'_>,
         since: i64,
         found: &mut dyn FnMut(i64, Change),
     ) -> Result<Vec<String>, Error> {
-        self.search(History::with_values(), range, since, found)
+        let search = Search {
+            range,
+            since,
+            only: None,
+            values: Values::Omitted,
+        };
+        self.changes(search, found)
     }
 
     fn search(
         &self,
-        mut history: History,
+        mut tracker: ChangeTracker,
         range: KeyRange<'_>,
         since: i64,
         found: &mut dyn FnMut(i64, Change),
@@ -72,7 +107,7 @@ impl Restorer<'_> {
             let Some(snapshot) = skip_damage(self.fetch(entry), &mut notes)? else {
                 continue;
             };
-            for mut change in history.advance(&snapshot, range)? {
+            for mut change in tracker.advance(&snapshot, range)? {
                 change.is_inferred = true;
                 report(entry.id.time, change);
             }
@@ -81,7 +116,7 @@ impl Restorer<'_> {
                 let mut replay = self.replay(span, point, snapshot, goal)?;
                 replay.replayer.origins = Some(Default::default());
                 let outcome = replay.run(goal, &mut |time, event, origin| {
-                    if let Some(mut change) = history.record(event, range) {
+                    if let Some(mut change) = tracker.record(event, range) {
                         change.origin = origin.cloned().unwrap_or_default();
                         report(time, change);
                     }

@@ -354,7 +354,7 @@ impl Restorer<'_> {
             .filter(|end| end.time <= time);
         let known = ends.fold(span.from, Point::max);
         let mut index = known.index;
-        let mut next_marks = Vec::new();
+        let mut next_samples = Vec::new();
         let mut damage = None;
         for file in span
             .files
@@ -365,17 +365,17 @@ impl Restorer<'_> {
                 Ok(decoder) => {
                     let (past, future): (Vec<_>, Vec<_>) = decoder
                         .header
-                        .marks
+                        .samples
                         .into_iter()
-                        .partition(|mark| mark.time <= time);
-                    index = past.last().map_or(index, |mark| mark.index.max(index));
-                    next_marks.extend(future.first().copied());
+                        .partition(|sample| sample.time <= time);
+                    index = past.last().map_or(index, |sample| sample.index.max(index));
+                    next_samples.extend(future.first().copied());
                 }
                 Err(error) if error.is_damage() => damage = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        let next = next_marks.iter().min_by_key(|mark| mark.is_late);
+        let next = next_samples.iter().min_by_key(|sample| sample.is_late);
         match (next, damage) {
             (None, Some(error)) if known.time < time => {
                 return Err(Error::Unreachable(format!("{error}; the closest earlier moment is --revision={}", known.revision)));
@@ -394,7 +394,7 @@ impl Restorer<'_> {
             )),
             _ => {}
         }
-        Ok((index, next.is_some_and(|mark| mark.is_late)))
+        Ok((index, next.is_some_and(|sample| sample.is_late)))
     }
 
     fn at_revision(

@@ -1,4 +1,4 @@
-//! Replays the log files of a `Span` (a restorable stretch of history) on top of one of its backups. At each time mark,
+//! Replays the log files of a `Span` (a restorable stretch of history) on top of one of its backups. At each time sample,
 //! the store's revision must equal the revision that the cluster had, so a replay that diverges is caught early.
 
 use mvcc::Event;
@@ -9,7 +9,7 @@ use super::Restorer;
 use crate::error::Error;
 use crate::inventory::Span;
 use crate::log::entries::Entries;
-use crate::log::format::{Decoder, Mark};
+use crate::log::format::{Decoder, TimeSample};
 use crate::log::name::LogFile;
 use crate::point::Point;
 use crate::replayer::Replayer;
@@ -80,7 +80,7 @@ impl Restorer<'_> {
 }
 
 impl Replay<'_> {
-    /// Applies entries until `goal` is reached. Calls `on_event` for each event, passing the timestamp of the time mark
+    /// Applies entries until `goal` is reached. Calls `on_event` for each event, passing the timestamp of the time sample
     /// that covers it. After [`Error::Damaged`] or [`Error::Fork`], the replayer still holds a valid earlier state of
     /// the cluster.
     pub(super) fn run(
@@ -89,7 +89,7 @@ impl Replay<'_> {
         on_event: &mut dyn FnMut(i64, &Event, Option<&Origin>),
     ) -> Result<(), Error> {
         while !goal.is_reached(&self.reached) {
-            let (batch, mark) = self.next_batch(goal)?;
+            let (batch, sample) = self.next_batch(goal)?;
             let last_good = self.reached.revision;
             let refuse = |text| {
                 Error::Replay(format!(
@@ -101,10 +101,10 @@ impl Replay<'_> {
                 events => events?,
             };
             let (index, _, revision) = self.replayer.position();
-            if index == mark.index && revision != mark.revision {
+            if index == sample.index && revision != sample.revision {
                 return Err(refuse(format!(
                     "the entry {index} leads to revision {revision}, but the cluster had {}",
-                    mark.revision
+                    sample.revision
                 )));
             }
             let origins = self
@@ -113,32 +113,33 @@ impl Replay<'_> {
                 .as_mut()
                 .map(std::mem::take)
                 .unwrap_or_default();
-            (events.events.iter()).for_each(|event| on_event(mark.time, event, origins.get(&event.rev.main)));
+            (events.events.iter())
+                .for_each(|event| on_event(sample.time, event, origins.get(&event.rev.main)));
             let last = batch.iter().rfind(|entry| entry.index == index);
             self.fingerprint = last.map_or(0, crate::fingerprint);
             self.reached = Point {
                 index,
                 revision,
-                time: mark.time,
+                time: sample.time,
                 fingerprint: 0,
             };
         }
         Ok(())
     }
 
-    /// Reads the next batch of entries. A batch never extends past a time mark or the goal's index.
-    fn next_batch(&mut self, goal: Goal) -> Result<(Vec<wal::Entry>, Mark), Error> {
+    /// Reads the next batch of entries. A batch never extends past a time sample or the goal's index.
+    fn next_batch(&mut self, goal: Goal) -> Result<(Vec<wal::Entry>, TimeSample), Error> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         loop {
             let missing = || Error::Replay(format!("the log files end at {}", self.reached));
             let next = self.entries.next_entry()?.ok_or_else(missing)?;
-            let is_last = next.entry.index == next.mark.index.min(goal.index);
+            let is_last = next.entry.index == next.sample.index.min(goal.index);
             bytes += next.entry.data.len();
             batch.push(next.entry);
             if is_last || batch.len() == BATCH_ENTRIES_MAX || bytes >= BATCH_BYTES_MAX {
                 self.replayer.set_rules(next.rules);
-                return Ok((batch, next.mark));
+                return Ok((batch, next.sample));
             }
         }
     }

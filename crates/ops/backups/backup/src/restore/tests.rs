@@ -149,7 +149,7 @@ impl Model {
 }
 
 /// A simulated cluster and its backup target. The cluster's history is divided into steps, each of which has a few
-/// entries and ends with a time mark.
+/// entries and ends with a time sample.
 struct Run {
     random: fastrand::Rng,
     member: RefCell<Replayer>,
@@ -248,7 +248,7 @@ impl Run {
 
     fn upload(&mut self, from: usize, to: usize) -> PathBuf {
         self.advance(to);
-        let mark = |&(
+        let sample = |&(
             Point {
                 time,
                 index,
@@ -256,7 +256,7 @@ impl Run {
                 ..
             },
             _,
-        ): &(Point, Model)| Mark {
+        ): &(Point, Model)| TimeSample {
             time,
             index,
             revision,
@@ -265,7 +265,7 @@ impl Run {
         };
         let header = Header {
             from: self.steps[from].0,
-            marks: self.steps[from + 1..=to].iter().map(mark).collect(),
+            samples: self.steps[from + 1..=to].iter().map(sample).collect(),
             rules: RULES,
         };
         let mut entries = self.entries[header.from.index.0 as usize..self.steps[to].0.index.0 as usize]
@@ -433,7 +433,7 @@ fn damage_is_named_and_never_passes_for_a_complete_restore() {
 }
 
 #[test]
-fn a_replay_ends_at_a_revision_between_two_time_marks() {
+fn a_replay_ends_at_a_revision_between_two_time_samples() {
     let (run, ..) = Run::standard(0);
     for revision in run.steps[1].0.revision.until(run.steps[12].0.revision) {
         let restored = run.read(|restorer| restorer.restore(&Moment::Revision(revision)));

@@ -163,15 +163,19 @@ impl World {
             Action::ReadEntry(index, _) => Outcome::Entry(Some(run.entries[index.0 as usize - 1].clone())),
             Action::ListBackups => Outcome::Catalog(archive.catalog()?),
             Action::ListAll => Outcome::Inventory(archive.inventory()?),
-            Action::Upload { folder, from, marks } => {
-                let last = marks.last().map_or(from.index, |mark| mark.index);
+            Action::Upload {
+                folder,
+                from,
+                samples,
+            } => {
+                let last = samples.last().map_or(from.index, |sample| sample.index);
                 let mut entries = run.entries[from.index.0 as usize..last.0 as usize]
                     .iter()
                     .cloned()
                     .map(Ok);
                 let header = Header {
                     from,
-                    marks,
+                    samples,
                     rules: RULES,
                 };
                 let file = archive.store_log(folder, &header, &mut entries, &[], dir)?;

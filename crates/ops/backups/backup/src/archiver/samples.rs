@@ -1,7 +1,7 @@
 //! Records when entries were applied, and keeps those times until the entries have been uploaded to the log archive.
 //!
 //! Raft entries have no timestamps, but a restore by time needs them. The archiver therefore samples the member's
-//! applied index on every tick and keeps one [`Mark`] for each second in which that index changed. Sampling adds no
+//! applied index on every tick and keeps one [`TimeSample`] for each second in which that index changed. Sampling adds no
 //! work to the write path.
 
 use std::collections::VecDeque;
@@ -10,38 +10,38 @@ use api::clock::Instant;
 use types::LogIndex;
 
 use super::protocol::{Observation, Time};
-use crate::log::format::{FILE_MARKS_MAX, Mark};
+use crate::log::format::{FILE_SAMPLES_MAX, TimeSample};
 use crate::point::Point;
 
-/// The limit on time marks that wait to be uploaded. It allows for three days of continuous changes, and takes 16 MB.
-/// Beyond this limit, new changes are merged into the last mark.
-const MARKS_MAX: usize = 1 << 18;
+/// The limit on time samples that wait to be uploaded. It allows for three days of continuous changes, and takes 16 MB.
+/// Beyond this limit, new changes are merged into the last sample.
+const SAMPLES_MAX: usize = 1 << 18;
 /// If a member was paused or had no leader for more than this many seconds, it may have to catch up on old entries
-/// afterwards. The times at which it applies those entries say little about when they were written. Its time marks are
+/// afterwards. The times at which it applies those entries say little about when they were written. Its time samples are
 /// therefore flagged as late after the absence, again for about this many seconds.
 const ABSENT_SECONDS_MAX: i64 = 3;
 
 #[derive(Default)]
-pub(super) struct Marks {
+pub(super) struct Samples {
     waiting: VecDeque<Waiting>,
-    /// The last index in the log archive. Marks up to this index have been dropped.
+    /// The last index in the log archive. Samples up to this index have been dropped.
     archived: LogIndex,
-    /// The value of [`Observation::applied_bytes`] at the last time mark that has been archived and dropped.
+    /// The value of [`Observation::applied_bytes`] at the last time sample that has been archived and dropped.
     archived_bytes: u64,
-    /// The time of the last sample at which the member was ready and had a leader.
+    /// The time of the last tick at which the member was ready and had a leader.
     connected_at: Option<i64>,
     late_until: i64,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct Waiting {
-    pub(super) mark: Mark,
-    /// When we first saw one of the changes that this mark covers.
+    pub(super) sample: TimeSample,
+    /// When we first saw one of the changes that this sample covers.
     pub(super) since: Instant,
     applied_bytes: u64,
 }
 
-impl Marks {
+impl Samples {
     /// Samples the member's progress. Within one second, each sample replaces the previous one.
     pub(super) fn observe(&mut self, seen: &Observation, now: Time) {
         let time = now.unix_seconds + 1;
@@ -50,14 +50,19 @@ impl Marks {
         }
         // A clock that has jumped ahead may have returned.
         self.late_until = self.late_until.min(time + ABSENT_SECONDS_MAX);
-        let is_full = self.waiting.len() == MARKS_MAX;
+        let is_full = self.waiting.len() == SAMPLES_MAX;
         let is_late = is_full || self.connected_at.is_none() || time < self.late_until;
         self.connected_at = seen.is_connected().then_some(time).or(self.connected_at);
-        if seen.applied <= self.waiting.back().map_or(self.archived, |last| last.mark.index) {
+        if seen.applied
+            <= self
+                .waiting
+                .back()
+                .map_or(self.archived, |last| last.sample.index)
+        {
             return;
         }
         let mut next = Waiting {
-            mark: Mark {
+            sample: TimeSample {
                 time,
                 index: seen.applied,
                 term: seen.applied_term,
@@ -68,8 +73,8 @@ impl Marks {
             applied_bytes: seen.applied_bytes,
         };
         match self.waiting.back_mut() {
-            Some(last) if last.mark.time == time || is_full => {
-                next.mark.is_late |= last.mark.is_late;
+            Some(last) if last.sample.time == time || is_full => {
+                next.sample.is_late |= last.sample.is_late;
                 next.since = last.since;
                 *last = next;
             }
@@ -93,48 +98,50 @@ impl Marks {
         newest.saturating_sub(self.archived_bytes)
     }
 
-    /// Of the time marks that are waiting to be uploaded, returns the first whose index is at least `index`.
-    pub(super) fn first_from(&self, index: LogIndex) -> Option<Mark> {
-        let position = self.waiting.partition_point(|waiting| waiting.mark.index < index);
-        self.waiting.get(position).map(|waiting| waiting.mark)
+    /// Of the time samples that are waiting to be uploaded, returns the first whose index is at least `index`.
+    pub(super) fn first_from(&self, index: LogIndex) -> Option<TimeSample> {
+        let position = self
+            .waiting
+            .partition_point(|waiting| waiting.sample.index < index);
+        self.waiting.get(position).map(|waiting| waiting.sample)
     }
 
-    /// Records that the log archive now ends at `index`, and drops the time marks up to there.
+    /// Records that the log archive now ends at `index`, and drops the time samples up to there.
     pub(super) fn set_archived(&mut self, index: LogIndex) {
         let count = self
             .waiting
-            .partition_point(|waiting| waiting.mark.index <= index);
+            .partition_point(|waiting| waiting.sample.index <= index);
         if let Some(last) = self.waiting.drain(..count).next_back() {
             self.archived_bytes = last.applied_bytes;
         }
         if let Some(first) = self.waiting.front_mut() {
             // If the end of the archive has moved back, the backup target has lost a file. We have already dropped the
-            // time marks of that file's entries, so the first remaining mark has to cover those entries too. That
-            // mark's time is later than their real time, so we flag the mark as late.
-            first.mark.is_late |= index < self.archived;
+            // time samples of that file's entries, so the first remaining sample has to cover those entries too. That
+            // sample's time is later than their real time, so we flag the sample as late.
+            first.sample.is_late |= index < self.archived;
         }
         self.archived = index;
     }
 
-    /// Returns the marks for the log file that starts at `from`. Times are raised where necessary so that they never
+    /// Returns the samples for the log file that starts at `from`. Times are raised where necessary so that they never
     /// decrease, even if the members' clocks disagree.
-    pub(super) fn of_next_file(&self, from: &Point, durable: LogIndex) -> Vec<Mark> {
+    pub(super) fn of_next_file(&self, from: &Point, durable: LogIndex) -> Vec<TimeSample> {
         let mut time = from.time;
-        let marks = self
+        let samples = self
             .waiting
             .iter()
-            .map(|waiting| waiting.mark)
-            .take(FILE_MARKS_MAX);
-        let raise = |mark: Mark| {
-            time = time.max(mark.time);
-            Mark {
+            .map(|waiting| waiting.sample)
+            .take(FILE_SAMPLES_MAX);
+        let raise = |sample: TimeSample| {
+            time = time.max(sample.time);
+            TimeSample {
                 time,
-                is_late: mark.is_late || time - mark.time > ABSENT_SECONDS_MAX,
-                ..mark
+                is_late: sample.is_late || time - sample.time > ABSENT_SECONDS_MAX,
+                ..sample
             }
         };
-        marks
-            .take_while(|mark| mark.index <= durable)
+        samples
+            .take_while(|sample| sample.index <= durable)
             .map(raise)
             .collect()
     }
@@ -147,8 +154,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_late_after_a_start_a_pause_and_a_step_of_the_clock() {
-        let mut marks = Marks::default();
+    fn samples_are_late_after_a_start_a_pause_and_a_step_of_the_clock() {
+        let mut samples = Samples::default();
         for (time, index) in [
             (10, 1),
             (11, 2),
@@ -169,7 +176,7 @@ mod tests {
                 unix_seconds: time - 1,
                 ..Time::default()
             };
-            marks.observe(&seen, now);
+            samples.observe(&seen, now);
         }
         let from = Point {
             index: LogIndex::ZERO,
@@ -177,10 +184,10 @@ mod tests {
             time: 0,
             fingerprint: 0,
         };
-        let found: Vec<_> = marks
+        let found: Vec<_> = samples
             .of_next_file(&from, LogIndex(6))
             .iter()
-            .map(|mark| (mark.time, mark.index.0, mark.is_late))
+            .map(|sample| (sample.time, sample.index.0, sample.is_late))
             .collect();
         assert_eq!(
             found,
@@ -192,6 +199,6 @@ mod tests {
                 (33, 6, true)
             ]
         );
-        assert!(marks.late_until <= 21 + ABSENT_SECONDS_MAX);
+        assert!(samples.late_until <= 21 + ABSENT_SECONDS_MAX);
     }
 }

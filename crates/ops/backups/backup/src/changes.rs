@@ -12,17 +12,39 @@ use crate::snapshot::{KeyRange, Snapshot};
 
 const VALUE_BYTES_MAX: usize = 512 << 20;
 
+/// Which changes to read from the backups.
+#[derive(Clone, Copy, Debug)]
+pub struct Search<'a> {
+    /// The keys.
+    pub range: KeyRange<'a>,
+    /// Leaves out the changes that the backups had recorded before this time.
+    pub since: i64,
+    /// Leaves out the changes of the other kind.
+    pub only: Option<ChangeKind>,
+    /// Whether the changes come with their values.
+    pub values: Values,
+}
+
+/// Whether a search fills in [`Change::pair`] and [`Change::previous`].
+#[derive(Clone, Copy, Debug)]
+pub enum Values {
+    /// It does, for which it has to keep the values of the whole range in memory.
+    Included,
+    /// It doesn't.
+    Omitted,
+}
+
 /// The state of a search: the last revision seen, and the keys that existed at that revision with their leases.
 #[derive(Default)]
-pub struct History {
+pub struct ChangeTracker {
     revision: Revision,
     keys: BTreeMap<Vec<u8>, LeaseId>,
-    values: Option<Values>,
+    values: Option<LastPairs>,
 }
 
 /// The last known pair of each key, as far as they fit into [`VALUE_BYTES_MAX`].
 #[derive(Default)]
-struct Values {
+struct LastPairs {
     pairs: BTreeMap<Vec<u8>, Arc<[u8]>>,
     bytes: usize,
 }
@@ -60,11 +82,11 @@ pub enum ChangeKind {
     Delete,
 }
 
-impl History {
-    pub(crate) fn with_values() -> History {
-        History {
-            values: Some(Values::default()),
-            ..History::default()
+impl ChangeTracker {
+    pub(crate) fn with_values() -> ChangeTracker {
+        ChangeTracker {
+            values: Some(LastPairs::default()),
+            ..ChangeTracker::default()
         }
     }
 
@@ -88,7 +110,7 @@ impl History {
         if snapshot.content.revision < self.revision {
             // The cluster was restored under the same ID and is reusing revision numbers, so start over.
             (self.revision, self.keys) = Default::default();
-            self.values = self.values.take().map(|_| Values::default());
+            self.values = self.values.take().map(|_| LastPairs::default());
         }
         let oldest = snapshot.content.compact_revision;
         let mut keys = BTreeMap::new();
@@ -127,6 +149,11 @@ impl History {
 }
 
 impl Change {
+    /// When the change was made, in Unix seconds, if that is known.
+    pub fn time(&self) -> Option<i64> {
+        self.origin.unix_ms.map(|ms| (ms / 1000) as i64)
+    }
+
     fn new(
         key: Vec<u8>,
         revision: Option<Revision>,
@@ -147,7 +174,7 @@ impl Change {
         }
     }
 
-    fn with_values(mut self, values: &mut Option<Values>, pair: &[u8]) -> Change {
+    fn with_values(mut self, values: &mut Option<LastPairs>, pair: &[u8]) -> Change {
         let Some(values) = values else { return self };
         self.previous = values.pairs.remove(&self.key);
         values.bytes -= self.previous.as_ref().map_or(0, |previous| previous.len());

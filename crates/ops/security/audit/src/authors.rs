@@ -10,12 +10,13 @@
 //!
 //! Writing a slot again is harmless, and a slot with a wrong checksum counts as unknown. So the files need no recovery,
 //! and are never synced: a power failure costs this member the last few seconds, which the others still have. The
-//! checksums include the member's identity, so the slots of another history are ignored.
+//! checksums include the member's identity, so the slots of another cluster or member are ignored.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -35,6 +36,16 @@ const PENDING_MAX: usize = 1 << 20;
 /// How many revisions from before a time convince us that no earlier one is from after it.
 const CONVINCING: i64 = 1000;
 
+/// The fields of a slot, as the diagram above shows them.
+const TIME: Bits = Bits { start: 0, len: 48 };
+const CAUSE: Bits = Bits { start: 48, len: 2 };
+const TIMING: Bits = Bits { start: 50, len: 2 };
+const AUTHOR_OFFSET: Bits = Bits { start: 52, len: 28 };
+const AUTHOR_CHECKSUM: Bits = Bits { start: 80, len: 24 };
+const SLOT_CHECKSUM: Bits = Bits { start: 104, len: 24 };
+
+/// The variants, in the order of their numbers in a slot.
+const TIMINGS: [Timing; 3] = [Timing::Stamped, Timing::Approximate, Timing::Bound];
 const CAUSES: [Cause; 4] = [
     Cause::Request,
     Cause::LeaseExpired,
@@ -70,12 +81,23 @@ enum Timing {
 }
 
 #[derive(Clone, Copy)]
-struct Slot {
+struct Time {
     unix_ms: u64,
     timing: Timing,
+}
+
+#[derive(Clone, Copy)]
+struct Slot {
+    time: Time,
     cause: Cause,
-    author_offset: u64,
-    author_sum: u32,
+    author: StoredAuthor,
+}
+
+/// Where an author is in a file.
+#[derive(Clone, Copy)]
+struct StoredAuthor {
+    offset: u64,
+    checksum: u64,
 }
 
 /// The table of one member. Errors only make revisions unknown.
@@ -89,9 +111,17 @@ pub struct Authors {
 
 #[derive(Default)]
 struct Pending {
-    /// Here, an author's offset is a position in `authors`.
-    slots: Vec<(Revision, Slot)>,
+    slots: Vec<PendingSlot>,
+    /// The encoded authors share one buffer, so that a write needs no allocation.
     authors: Vec<u8>,
+}
+
+struct PendingSlot {
+    revision: Revision,
+    time: Time,
+    cause: Cause,
+    /// A part of [`Pending::authors`].
+    author: Range<usize>,
 }
 
 /// The newest file.
@@ -99,8 +129,8 @@ struct Writer {
     number: i64,
     file: File,
     end: u64,
-    /// The offset and checksum of the authors that this process has added.
-    known: HashMap<Vec<u8>, (u64, u32)>,
+    /// The authors that this process has added.
+    known: HashMap<Vec<u8>, StoredAuthor>,
 }
 
 impl Authors {
@@ -126,7 +156,7 @@ impl Authors {
             return;
         }
         let stamp = proposal.stamp.unwrap_or_default();
-        let author_offset = authors.len() as u64;
+        let author_start = authors.len();
         let mut put = |bytes: &[u8]| {
             let len = u8::try_from(bytes.len()).unwrap_or(u8::MAX);
             authors.push(len);
@@ -139,14 +169,12 @@ impl Authors {
         }
         put(proposal.user);
         put(stamp.certificate);
-        let slot = Slot {
-            unix_ms,
-            timing,
+        slots.push(PendingSlot {
+            revision,
+            time: Time { unix_ms, timing },
             cause: proposal.cause(),
-            author_offset,
-            author_sum: 0,
-        };
-        slots.push((revision, slot));
+            author: author_start..authors.len(),
+        });
     }
 
     /// Notes that the store had reached `revision` at this time, unless more is known. Call this after a start or a
@@ -172,49 +200,58 @@ impl Authors {
             };
             std::mem::replace(pending, next)
         };
-        for run in slots.chunk_by(|(one, _), (next, _)| *one + 1 == *next && next.0 % SLOTS != 0) {
-            let number = run[0].0.0 / SLOTS;
-            let first = run[0].0.0 % SLOTS;
-            let mut current = match writer.take().filter(|writer| writer.number == number) {
-                Some(current) => current,
-                None => self.begin_file(number)?,
+        let are_adjacent = |one: &PendingSlot, next: &PendingSlot| {
+            one.revision + 1 == next.revision && next.revision.0 % SLOTS != 0
+        };
+        for run in slots.chunk_by(are_adjacent) {
+            let first = run[0].revision;
+            let number = first.0 / SLOTS;
+            // After an error, the writer may know authors that its file lacks, so we only put it back on success.
+            let mut current = match writer.take() {
+                Some(current) if current.number == number => current,
+                _ => self.begin_file(number)?,
             };
-            let mut table = Vec::with_capacity(run.len() * SLOT_BYTES);
-            let mut added = Vec::new();
-            let mut last: (&[u8], _) = (&[], (0, 0));
-            for (revision, slot) in run {
-                let author = &authors[slot.author_offset as usize..];
-                let author = &author[..parts(author).map_or(0, |(_, len)| len)];
-                if author != last.0 {
-                    let known = current.known.get(author).copied().unwrap_or_else(|| {
-                        let new = (current.end + added.len() as u64, crc32c::crc32c(author));
-                        added.extend_from_slice(author);
-                        *current.known.entry(author.to_vec()).or_insert(new)
-                    });
-                    last = (author, known);
-                }
-                let (author_offset, author_sum) = last.1;
-                table.extend(self.encode(
-                    *revision,
-                    Slot {
-                        author_offset,
-                        author_sum,
-                        ..*slot
-                    },
-                ));
-            }
-            current.file.write_all_at(&added, current.end)?;
-            current
-                .file
-                .write_all_at(&table, first as u64 * SLOT_BYTES as u64)?;
-            current.end += added.len() as u64;
-            if first == 0 {
-                let oldest = (compacted.0 / SLOTS).min(number - FILES_MIN);
-                for old in self.numbers().into_iter().filter(|old| *old < oldest) {
-                    fs::remove_file(self.path(old))?;
-                }
+            self.write_run(&mut current, run, &authors)?;
+            if first.0 % SLOTS == 0 {
+                self.remove_files_before((compacted.0 / SLOTS).min(number - FILES_MIN))?;
             }
             *writer = Some(current);
+        }
+        Ok(())
+    }
+
+    /// Writes adjacent slots, and those of their authors that the file doesn't have yet.
+    fn write_run(&self, writer: &mut Writer, run: &[PendingSlot], authors: &[u8]) -> io::Result<()> {
+        let mut table = Vec::with_capacity(run.len() * SLOT_BYTES);
+        let mut added = Vec::new();
+        let author_of = |slot: &PendingSlot| &authors[slot.author.clone()];
+        // One author often makes many changes in a row, which then need only one lookup.
+        for group in run.chunk_by(|one, next| author_of(one) == author_of(next)) {
+            let author = writer.find_or_add(author_of(&group[0]), &mut added);
+            for pending in group {
+                debug_assert_eq!(
+                    pending.revision.0 / SLOTS,
+                    writer.number,
+                    "a run stays within one file"
+                );
+                let slot = Slot {
+                    time: pending.time,
+                    cause: pending.cause,
+                    author,
+                };
+                table.extend(self.encode(pending.revision, slot));
+            }
+        }
+        let table_offset = (run[0].revision.0 % SLOTS) as u64 * SLOT_BYTES as u64;
+        writer.file.write_all_at(&added, writer.end)?;
+        writer.file.write_all_at(&table, table_offset)?;
+        writer.end += added.len() as u64;
+        Ok(())
+    }
+
+    fn remove_files_before(&self, oldest: i64) -> io::Result<()> {
+        for old in self.numbers().into_iter().filter(|old| *old < oldest) {
+            fs::remove_file(self.path(old))?;
         }
         Ok(())
     }
@@ -225,15 +262,14 @@ impl Authors {
             return Origin::default();
         };
         let mut bytes = [0; AUTHOR_BYTES_MAX];
-        let len = file.read_at(&mut bytes, slot.author_offset).unwrap_or(0);
-        let is_intact = |(_, len): &(_, usize)| crc32c::crc32c(&bytes[..*len]) << 8 == slot.author_sum << 8;
-        let ([address, user, certificate], _) = parts(&bytes[..len]).filter(is_intact).unwrap_or_default();
+        let len = file.read_at(&mut bytes, slot.author.offset).unwrap_or(0);
+        let author = Author::parse(&bytes[..len], slot.author.checksum).unwrap_or_default();
         Origin {
-            unix_ms: (slot.timing != Timing::Bound).then_some(slot.unix_ms),
-            is_approximate: slot.timing == Timing::Approximate,
-            user: String::from_utf8_lossy(user).into_owned(),
-            certificate: String::from_utf8_lossy(certificate).into_owned(),
-            address: address_of(address),
+            unix_ms: (slot.time.timing != Timing::Bound).then_some(slot.time.unix_ms),
+            is_approximate: slot.time.timing == Timing::Approximate,
+            user: String::from_utf8_lossy(author.user).into_owned(),
+            certificate: String::from_utf8_lossy(author.certificate).into_owned(),
+            address: address_of(author.address),
             cause: slot.cause,
         }
     }
@@ -244,25 +280,7 @@ impl Authors {
     /// wrong side, and the earliest of those. One wrong clock therefore doesn't move the cut far.
     pub fn cut(&self, unix_ms: u64, newest: Revision) -> Option<Cut> {
         drop(self.flush(Revision::ZERO));
-        // `score` counts the revisions above the cut that are later than the time, minus those that are earlier.
-        let mut score = 0;
-        let mut best = (0, None);
-        let mut above = Some((newest + 1, Timing::Stamped));
-        let mut step = |revision: Revision, slot: Option<(u64, Timing)>| {
-            let is_earlier = slot.is_some_and(|(time, _)| time < unix_ms);
-            if score >= best.0 {
-                let next = above.filter(|(next, _)| *next == revision + 1 && is_earlier);
-                let cut = next.map(|(_, timing)| Cut {
-                    revision,
-                    is_approximate: timing != Timing::Stamped,
-                });
-                best = (score, cut);
-            }
-            let known = slot.filter(|(_, timing)| is_earlier || *timing != Timing::Bound);
-            above = known.map(|(_, timing)| (revision, timing));
-            score += known.map_or(0, |_| if is_earlier { -1 } else { 1 });
-            score > best.0 - CONVINCING
-        };
+        let mut search = CutSearch::new(unix_ms, newest);
         let mut table = vec![0; TABLE_BYTES as usize];
         for number in self
             .numbers()
@@ -273,18 +291,22 @@ impl Authors {
             let len = File::open(self.path(number)).and_then(|file| file.read_at(&mut table, 0));
             for (at, bytes) in table[..len.unwrap_or(0)].as_chunks().0.iter().enumerate().rev() {
                 let revision = Revision(number * SLOTS + at as i64);
-                let slot = || {
-                    self.decode(revision, bytes)
-                        .map(|slot| (slot.unix_ms, slot.timing))
-                };
-                if (Revision(2)..=newest).contains(&revision) && !step(revision, slot()) {
-                    return best.1;
+                if !(Revision(2)..=newest).contains(&revision) {
+                    continue;
+                }
+                search.visit(revision, self.decode(revision, bytes).map(|slot| slot.time));
+                if search.is_settled() {
+                    return search.best;
                 }
             }
         }
         // Every store begins at revision 1.
-        step(Revision(1), Some((0, Timing::Bound)));
-        best.1
+        let beginning = Time {
+            unix_ms: 0,
+            timing: Timing::Bound,
+        };
+        search.visit(Revision(1), Some(beginning));
+        search.best
     }
 
     fn slot(&self, revision: Revision) -> Option<(Slot, File)> {
@@ -329,42 +351,154 @@ impl Authors {
     }
 
     fn encode(&self, revision: Revision, slot: Slot) -> [u8; SLOT_BYTES] {
-        let place = slot.author_offset << 4 | (slot.timing as u64) << 2 | slot.cause as u64;
-        let content = u128::from(slot.unix_ms.min((1 << 48) - 1))
-            | u128::from(place as u32) << 48
-            | u128::from(slot.author_sum & 0xff_ffff) << 80;
-        (content | self.checksum(revision, content) << 104).to_le_bytes()
+        let content = TIME.pack(slot.time.unix_ms.min(TIME.max()))
+            | CAUSE.pack(slot.cause as u64)
+            | TIMING.pack(slot.time.timing as u64)
+            | AUTHOR_OFFSET.pack(slot.author.offset)
+            | AUTHOR_CHECKSUM.pack(slot.author.checksum);
+        (content | SLOT_CHECKSUM.pack(self.checksum(revision, content))).to_le_bytes()
     }
 
     fn decode(&self, revision: Revision, bytes: &[u8; SLOT_BYTES]) -> Option<Slot> {
         let all = u128::from_le_bytes(*bytes);
-        let content = all & ((1 << 104) - 1);
-        let place = (all >> 48) as u32 as usize;
-        let slot = Slot {
-            unix_ms: content as u64 & ((1 << 48) - 1),
-            timing: *[Timing::Stamped, Timing::Approximate, Timing::Bound].get(place >> 2 & 3)?,
-            cause: CAUSES[place & 3],
-            author_offset: place as u64 >> 4,
-            author_sum: (content >> 80) as u32,
-        };
-        (all != 0 && all >> 104 == self.checksum(revision, content)).then_some(slot)
+        let content = all & ((1 << SLOT_CHECKSUM.start) - 1);
+        if all == 0 || SLOT_CHECKSUM.unpack(all) != self.checksum(revision, content) {
+            return None;
+        }
+        Some(Slot {
+            time: Time {
+                unix_ms: TIME.unpack(all),
+                timing: *TIMINGS.get(TIMING.unpack(all) as usize)?,
+            },
+            cause: CAUSES[CAUSE.unpack(all) as usize],
+            author: StoredAuthor {
+                offset: AUTHOR_OFFSET.unpack(all),
+                checksum: AUTHOR_CHECKSUM.unpack(all),
+            },
+        })
     }
 
-    fn checksum(&self, revision: Revision, content: u128) -> u128 {
+    /// The upper 24 bits of a CRC that also covers whose slot this is.
+    fn checksum(&self, revision: Revision, content: u128) -> u64 {
         let place = u128::from(self.identity) << 64 | u128::from(revision.0 as u64);
         (crc32c::crc32c([place.to_le_bytes(), content.to_le_bytes()].as_flattened()) >> 8).into()
     }
 }
 
-/// Splits the author at the start of `bytes` into its parts, and returns its length too.
-fn parts(bytes: &[u8]) -> Option<([&[u8]; 3], usize)> {
-    let mut rest = bytes;
-    let mut next = || {
-        let len = *rest.split_off_first()?;
-        rest.split_off(..len.into())
-    };
-    let parts = [next()?, next()?, next()?];
-    Some((parts, bytes.len() - rest.len()))
+impl Writer {
+    /// Finds an encoded author in the file, or appends it to `added`, which the caller writes at the file's end.
+    fn find_or_add(&mut self, author: &[u8], added: &mut Vec<u8>) -> StoredAuthor {
+        if let Some(stored) = self.known.get(author) {
+            return *stored;
+        }
+        let stored = StoredAuthor {
+            offset: self.end + added.len() as u64,
+            checksum: author_checksum(author),
+        };
+        added.extend_from_slice(author);
+        self.known.insert(author.to_vec(), stored);
+        stored
+    }
+}
+
+/// The state of [`Authors::cut`], which visits the revisions from the newest to the oldest.
+struct CutSearch {
+    unix_ms: u64,
+    /// How many of the visited revisions are later than the time, minus those that are earlier.
+    score: i64,
+    best_score: i64,
+    /// The cut with that score, or `None` if a revision next to it is unknown.
+    best: Option<Cut>,
+    /// The cut just before the last visited revision, if we know on which side of the time that revision is.
+    candidate: Option<Cut>,
+}
+
+impl CutSearch {
+    fn new(unix_ms: u64, newest: Revision) -> CutSearch {
+        CutSearch {
+            unix_ms,
+            score: 0,
+            best_score: 0,
+            best: None,
+            candidate: Some(Cut {
+                revision: newest,
+                is_approximate: false,
+            }),
+        }
+    }
+
+    fn visit(&mut self, revision: Revision, time: Option<Time>) {
+        let is_earlier = time.is_some_and(|time| time.unix_ms < self.unix_ms);
+        let candidate = self.candidate.take();
+        if self.score >= self.best_score {
+            self.best_score = self.score;
+            self.best = candidate.filter(|cut| cut.revision == revision && is_earlier);
+        }
+        // A bound that is later than the time doesn't tell us on which side the write was.
+        if let Some(time) = time
+            && (is_earlier || time.timing != Timing::Bound)
+        {
+            self.score += if is_earlier { -1 } else { 1 };
+            self.candidate = Some(Cut {
+                revision: revision - 1,
+                is_approximate: time.timing != Timing::Stamped,
+            });
+        }
+    }
+
+    fn is_settled(&self) -> bool {
+        self.best_score - self.score >= CONVINCING
+    }
+}
+
+#[derive(Default)]
+struct Author<'a> {
+    address: &'a [u8],
+    user: &'a [u8],
+    certificate: &'a [u8],
+}
+
+impl Author<'_> {
+    /// Reads the author at the start of `bytes`, if it has this checksum.
+    fn parse(bytes: &[u8], checksum: u64) -> Option<Author<'_>> {
+        let mut rest = bytes;
+        let mut next = || {
+            let len = *rest.split_off_first()?;
+            rest.split_off(..len.into())
+        };
+        let author = Author {
+            address: next()?,
+            user: next()?,
+            certificate: next()?,
+        };
+        let encoded = &bytes[..bytes.len() - rest.len()];
+        (author_checksum(encoded) == checksum).then_some(author)
+    }
+}
+
+/// The lower 24 bits of a CRC.
+fn author_checksum(encoded: &[u8]) -> u64 {
+    u64::from(crc32c::crc32c(encoded)) & AUTHOR_CHECKSUM.max()
+}
+
+/// A bit field in a slot.
+struct Bits {
+    start: u32,
+    len: u32,
+}
+
+impl Bits {
+    fn max(&self) -> u64 {
+        (1 << self.len) - 1
+    }
+
+    fn pack(&self, value: u64) -> u128 {
+        u128::from(value & self.max()) << self.start
+    }
+
+    fn unpack(&self, slot: u128) -> u64 {
+        (slot >> self.start) as u64 & self.max()
+    }
 }
 
 #[cfg(test)]
@@ -384,6 +518,26 @@ mod tests {
             stamp: Some(stamp),
             ..Proposal::default()
         }
+    }
+
+    #[test]
+    fn a_slot_keeps_the_format_of_version_1_2() {
+        let slot = Slot {
+            time: Time {
+                unix_ms: 7,
+                timing: Timing::Approximate,
+            },
+            cause: Cause::LeaseRevoked,
+            author: StoredAuthor {
+                offset: TABLE_BYTES,
+                checksum: author_checksum(b"\x04\x0a\x00\x00\x07\x05alice\x00"),
+            },
+        };
+        let encoded = Authors::new(PathBuf::new(), 1).encode(Revision(2), slot);
+        assert_eq!(
+            u128::from_le_bytes(encoded),
+            0x3fd7_6c0e_5cb9_0100_0006_0000_0000_0007
+        );
     }
 
     #[test]
@@ -426,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn authors_survive_a_restart_but_not_damage_another_history_or_old_age() {
+    fn authors_survive_a_restart_but_not_damage_another_identity_or_old_age() {
         let dir = tempfile::tempdir().unwrap();
         let open = |identity| Authors::new(dir.path().to_owned(), identity);
         let authors = open(1);

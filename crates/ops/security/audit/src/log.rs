@@ -8,21 +8,24 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::Duration;
+use std::path::PathBuf;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use api::method::Method;
 use logging::{Followed, Output, Rotation};
 use mutex::lock;
 use state_machine::author::{Change, Proposal};
-use types::LogIndex;
+use types::{ClusterId, LogIndex, MemberId};
 
 use crate::allowances::Allowances;
-use crate::line::{self, Call, Line, Outcome, Times};
+use crate::line::{Line, Times};
+use crate::record::{self, Call, Outcome};
 
-/// The most bytes that wait in memory. Calls may only use half of them.
+/// The most bytes that wait in memory.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
+/// From this many on, the remaining room is reserved for changes.
+const CROWDED_BYTES: usize = QUEUE_BYTES_MAX / 2;
 /// From this many on, successful calls count against their client's allowance too.
 const RATIONING_BYTES: usize = 8 << 20;
 /// The queue consists of chunks of about this size, each of which is written at once.
@@ -32,6 +35,25 @@ const GATHERING: Duration = Duration::from_millis(200);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// How long the data file waits for the log.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Dropped calls are reported at most this often, or the reports themselves would flood the log.
+const CALL_GAP_EVERY_MS: u64 = 10_000;
+
+const POSITION_FILE: &str = "audit-position";
+/// This file exists while the output is behind, so that the next start knows that calls may be missing.
+const BEHIND_FILE: &str = "audit-behind";
+
+/// The member that writes a log.
+pub struct Owner {
+    /// Its cluster.
+    pub cluster_id: ClusterId,
+    /// Its ID.
+    pub member_id: MemberId,
+    /// The folder `member` in its data directory.
+    pub dir: PathBuf,
+    /// See [`crate::Authors::new`].
+    pub identity: u64,
+}
 
 /// The flags that begin with `--audit-log`.
 #[derive(Clone, Debug, Default)]
@@ -62,11 +84,30 @@ pub struct Log {
     settings: Settings,
     clock: fn() -> u64,
     started_ms: u64,
-    /// This file exists while the output is behind, so that the next start knows that calls may be missing.
-    marker: PathBuf,
+    owner: Owner,
     state: Mutex<State>,
-    /// Wakes the writer, and those who wait for it.
-    changed: [Condvar; 2],
+    /// Wakes the writer.
+    work_added: Condvar,
+    /// Wakes those who wait for the writer.
+    batch_done: Condvar,
+}
+
+/// What only the writer's thread uses.
+struct Writer {
+    output: Output,
+    /// The chunks that it has taken from the queue. After a failure, the unwritten ones stay here.
+    chunks: VecDeque<Vec<u8>>,
+    /// The bytes that it has written, but not yet subtracted from [`State::bytes`].
+    written_bytes: usize,
+    is_failing: bool,
+    last_call_gap_ms: u64,
+}
+
+/// The state of the queue at the moment when the writer emptied it.
+struct Batch {
+    last_index: LogIndex,
+    has_new_entries: bool,
+    is_final: bool,
 }
 
 #[derive(Default)]
@@ -75,36 +116,36 @@ struct State {
     /// The size of the chunks, including those that are being written.
     bytes: usize,
     times: Times,
-    /// The last entry that the member has applied, the last that the queue accounts for, and the same for the output.
+    /// The last entry that the member has applied.
     seen: LogIndex,
+    /// The last entry that the queue accounts for.
     queued: LogIndex,
+    /// The last entry that the output has synced.
     synced: LogIndex,
     /// Dropped calls that no line has reported yet.
     unreported_calls: u64,
     allowances: Allowances,
     status: Status,
     /// When the output was given the lines that it is writing.
-    writing_since: Option<std::time::Instant>,
+    writing_since: Option<Instant>,
     is_urgent: bool,
     is_closed: bool,
 }
 
 impl Log {
-    /// Opens the output, and starts the writer. `position` is the path of our position in the log of the member with
-    /// this `identity` (see [`crate::Authors::new`]), and `ids` has the IDs of its cluster and itself. `clock` returns
-    /// Unix milliseconds, and `report` is told when the output begins to fail, or works again.
+    /// Opens the output, and starts the writer. `clock` returns Unix milliseconds, and `report` is told when the
+    /// output begins to fail, or works again.
     ///
     /// # Errors
     /// If the output can't be opened.
     pub fn start(
         settings: Settings,
-        (position, identity): (PathBuf, u64),
-        ids: (u64, u64),
+        owner: Owner,
         clock: fn() -> u64,
         report: impl Fn(Result<(), &io::Error>) + Send + 'static,
     ) -> io::Result<Arc<Log>> {
         let output = Output::open_private(&settings.output, settings.rotation)?;
-        let index = read_position(&position, identity).unwrap_or_default();
+        let index = read_position(&owner).unwrap_or_default();
         let mut state = State {
             seen: index,
             queued: index,
@@ -113,12 +154,11 @@ impl Log {
         };
         state.push(|out, times| {
             Line::begin(out, times, clock(), "Start")
-                .id("cluster", ids.0)
-                .id("member", ids.1)
+                .id("cluster", owner.cluster_id.0)
+                .id("member", owner.member_id.0)
                 .end()
         });
-        let marker = position.with_file_name("audit-behind");
-        state.status.is_behind = marker.exists();
+        state.status.is_behind = owner.dir.join(BEHIND_FILE).exists();
         if state.status.is_behind {
             state.push(|out, times| {
                 Line::begin(out, times, clock(), "Gap")
@@ -128,14 +168,15 @@ impl Log {
         }
         let log = Arc::new(Log {
             started_ms: clock(),
-            marker,
+            owner,
             settings,
             clock,
             state: Mutex::new(state),
-            changed: Default::default(),
+            work_added: Condvar::new(),
+            batch_done: Condvar::new(),
         });
         let writer = log.clone();
-        let run = move || writer.write(output, (&position, identity), &report);
+        let run = move || writer.write(output, &report);
         std::thread::Builder::new().name("audit".into()).spawn(run)?;
         Ok(log)
     }
@@ -152,8 +193,10 @@ impl Log {
             {
                 return;
             }
-            (state.queued, state.synced) = Default::default();
+            state.queued = LogIndex::ZERO;
+            state.synced = LogIndex::ZERO;
         }
+        // A gap must come before this entry, and must not include it.
         state.seen = index - 1;
         state.report_losses(self.clock);
         state.seen = index;
@@ -163,16 +206,16 @@ impl Log {
         }
         state.queued = index;
         let is_idle = state.bytes == 0;
-        let certificate = proposal
-            .stamp
-            .map(|stamp| stamp.certificate)
-            .filter(|_| proposal.user.is_empty());
-        if !self.ignores(certificate.unwrap_or(proposal.user)) {
+        let author = match proposal.stamp {
+            Some(stamp) if proposal.user.is_empty() => stamp.certificate,
+            _ => proposal.user,
+        };
+        if !self.ignores(author) {
             let now = proposal.stamp.map_or_else(self.clock, |stamp| stamp.unix_ms);
-            state.push(|out, times| line::change(out, times, change, proposal, now));
+            state.push(|out, times| record::change(out, times, change, proposal, now));
         }
         if is_idle && state.bytes > 0 {
-            self.changed[0].notify_one();
+            self.work_added.notify_one();
         }
     }
 
@@ -181,7 +224,7 @@ impl Log {
         let state = &mut *lock(&self.state);
         state.seen = state.seen.max(index);
         state.report_losses(self.clock);
-        self.changed[0].notify_one();
+        self.work_added.notify_one();
     }
 
     /// Whether a successful call to this method may get a line from [`Log::call`]. Entries have their own lines.
@@ -198,7 +241,7 @@ impl Log {
         let now = (self.clock)();
         let state = &mut *lock(&self.state);
         if state.bytes == 0 {
-            self.changed[0].notify_one();
+            self.work_added.notify_one();
         }
         let is_rationed = match call.outcome {
             Outcome::Done(_) => state.bytes >= RATIONING_BYTES,
@@ -209,13 +252,13 @@ impl Log {
         let client = is_rationed
             .then(|| state.allowances.admit(call.user, call.address, now))
             .flatten();
-        if state.bytes >= QUEUE_BYTES_MAX / 2 || is_rationed && client.is_none() {
+        if state.bytes >= CROWDED_BYTES || (is_rationed && client.is_none()) {
             state.unreported_calls += 1;
             state.status.lost_calls += 1;
             return;
         }
         let before = state.bytes;
-        state.push(|out, times| line::call(out, times, call, now));
+        state.push(|out, times| record::call(out, times, call, now));
         if let Some(client) = client {
             state.allowances.charge(&client, state.bytes - before);
         }
@@ -230,9 +273,11 @@ impl Log {
             return;
         }
         state.is_urgent = true;
-        self.changed[0].notify_one();
+        self.work_added.notify_one();
         let is_waiting = |state: &mut State| state.synced < wanted && !state.status.is_behind;
-        let waited = self.changed[1].wait_timeout_while(state, SYNC_WAIT_MAX, is_waiting);
+        let waited = self
+            .batch_done
+            .wait_timeout_while(state, SYNC_WAIT_MAX, is_waiting);
         let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
         if state.synced < wanted {
             self.set_behind(&mut state, true);
@@ -242,9 +287,13 @@ impl Log {
     /// Writes what is left, if that takes no more than a second, and ends the writer.
     pub fn close(&self) {
         let mut state = lock(&self.state);
-        (state.is_closed, state.is_urgent) = (true, true);
-        self.changed[0].notify_one();
-        drop(self.changed[1].wait_timeout_while(state, SYNC_WAIT_MAX, |state| state.has_work()));
+        state.is_closed = true;
+        state.is_urgent = true;
+        self.work_added.notify_one();
+        drop(
+            self.batch_done
+                .wait_timeout_while(state, SYNC_WAIT_MAX, |state| state.has_work()),
+        );
         self.check_output();
     }
 
@@ -265,13 +314,15 @@ impl Log {
     }
 
     fn set_behind(&self, state: &mut State, is_behind: bool) {
-        match (
-            std::mem::replace(&mut state.status.is_behind, is_behind),
-            is_behind,
-        ) {
-            (false, true) => drop(File::create(&self.marker)),
-            (true, false) => drop(fs::remove_file(&self.marker)),
-            _ => {}
+        if state.status.is_behind == is_behind {
+            return;
+        }
+        state.status.is_behind = is_behind;
+        let path = self.owner.dir.join(BEHIND_FILE);
+        if is_behind {
+            drop(File::create(path));
+        } else {
+            drop(fs::remove_file(path));
         }
     }
 
@@ -284,73 +335,103 @@ impl Log {
                 .any(|ignored| ignored.as_bytes() == name)
     }
 
-    fn write(&self, mut output: Output, position: (&Path, u64), report: &dyn Fn(Result<(), &io::Error>)) {
-        let mut chunks = VecDeque::new();
-        let mut is_failing = false;
-        let mut reported_at = 0;
+    /// The writer's thread.
+    fn write(&self, output: Output, report: &dyn Fn(Result<(), &io::Error>)) {
+        let mut writer = Writer {
+            output,
+            chunks: VecDeque::new(),
+            written_bytes: 0,
+            is_failing: false,
+            last_call_gap_ms: 0,
+        };
         loop {
-            let idle =
-                self.changed[0].wait_while(lock(&self.state), |state| !state.has_work() && !state.is_closed);
-            let state = idle.unwrap_or_else(PoisonError::into_inner);
-            let gathered = self.changed[0].wait_timeout_while(state, GATHERING, |state| !state.is_urgent);
-            let (mut state, _) = gathered.unwrap_or_else(PoisonError::into_inner);
-            let now = (self.clock)();
-            state.report_losses(self.clock);
-            if state.unreported_calls > 0
-                && !is_failing
-                && (state.is_closed || now.abs_diff(reported_at) >= 10_000)
-            {
-                let calls = std::mem::take(&mut state.unreported_calls);
-                state.push(|out, times| Line::begin(out, times, now, "Gap").number("calls", calls).end());
-                reported_at = now;
-            }
-            chunks.extend(state.chunks.drain(..));
-            let index = state.queued;
-            let is_closed = state.is_closed;
-            let has_moved = state.queued != state.synced;
-            state.is_urgent = false;
-            state.writing_since = Some(std::time::Instant::now());
-            drop(state);
-
-            let began = std::time::Instant::now();
-            let mut written = 0;
-            let mut write = || {
-                if output.follow_name()? == Followed::Deleted {
-                    let mut gap = Vec::new();
-                    Line::begin(&mut gap, &mut Times::default(), now, "Gap")
-                        .text("file", b"deleted")
-                        .end();
-                    output.append(&gap)?;
-                }
-                while let Some(chunk) = chunks.front() {
-                    output.append(chunk)?;
-                    written += chunks.pop_front().map_or(0, |chunk: Vec<u8>| chunk.len());
-                }
-                if written > 0 || is_failing {
-                    output.sync()?;
-                }
-                if has_moved {
-                    write_position(position, index)?;
-                }
-                Ok(())
-            };
-            let result = write();
-            if std::mem::replace(&mut is_failing, result.is_err()) != is_failing {
+            let batch = self.take_batch(&mut writer);
+            let began = Instant::now();
+            let result = self.write_batch(&mut writer, &batch);
+            if writer.is_failing != result.is_err() {
+                writer.is_failing = result.is_err();
                 report(result.as_ref().copied());
             }
-            let mut state = lock(&self.state);
-            state.bytes -= written;
-            state.writing_since = None;
-            state.synced = if is_failing { state.synced } else { index };
-            self.set_behind(&mut state, is_failing || began.elapsed() >= SYNC_WAIT_MAX);
-            self.changed[1].notify_all();
-            drop(state);
-            if is_closed {
+            self.finish_batch(&mut writer, &batch, began);
+            if batch.is_final {
                 return;
-            } else if is_failing {
+            }
+            if writer.is_failing {
                 std::thread::sleep(RETRY_AFTER);
             }
         }
+    }
+
+    /// Waits for work, and then a little longer, so that more lines can share one sync.
+    fn gather(&self) -> MutexGuard<'_, State> {
+        let is_idle = |state: &mut State| !state.has_work() && !state.is_closed;
+        let woken = self.work_added.wait_while(lock(&self.state), is_idle);
+        let state = woken.unwrap_or_else(PoisonError::into_inner);
+        let gathered = self
+            .work_added
+            .wait_timeout_while(state, GATHERING, |state| !state.is_urgent);
+        let (state, _) = gathered.unwrap_or_else(PoisonError::into_inner);
+        state
+    }
+
+    /// Waits for lines, and moves them from the queue to the writer.
+    fn take_batch(&self, writer: &mut Writer) -> Batch {
+        let mut state = self.gather();
+        let now = (self.clock)();
+        state.report_losses(self.clock);
+        let is_call_gap_due = state.is_closed || now.abs_diff(writer.last_call_gap_ms) >= CALL_GAP_EVERY_MS;
+        if state.unreported_calls > 0 && !writer.is_failing && is_call_gap_due {
+            let calls = std::mem::take(&mut state.unreported_calls);
+            state.push(|out, times| Line::begin(out, times, now, "Gap").number("calls", calls).end());
+            writer.last_call_gap_ms = now;
+        }
+        writer.chunks.extend(state.chunks.drain(..));
+        state.is_urgent = false;
+        state.writing_since = Some(Instant::now());
+        Batch {
+            last_index: state.queued,
+            has_new_entries: state.queued != state.synced,
+            is_final: state.is_closed,
+        }
+    }
+
+    /// This may hang, so it runs without the lock.
+    fn write_batch(&self, writer: &mut Writer, batch: &Batch) -> io::Result<()> {
+        if writer.output.follow_name()? == Followed::Deleted {
+            let mut gap = Vec::new();
+            Line::begin(&mut gap, &mut Times::default(), (self.clock)(), "Gap")
+                .text("file", b"deleted")
+                .end();
+            writer.output.append(&gap)?;
+        }
+        while let Some(chunk) = writer.chunks.front() {
+            writer.output.append(chunk)?;
+            writer.written_bytes += chunk.len();
+            writer.chunks.pop_front();
+        }
+        if writer.written_bytes > 0 || writer.is_failing {
+            writer.output.sync()?;
+        }
+        // The position must never be ahead of the synced lines, or a crash would hide a gap.
+        if batch.has_new_entries {
+            write_position(&self.owner, batch.last_index)?;
+        }
+        Ok(())
+    }
+
+    fn finish_batch(&self, writer: &mut Writer, batch: &Batch, began: Instant) {
+        let mut state = lock(&self.state);
+        debug_assert!(
+            writer.written_bytes <= state.bytes,
+            "a chunk counts until it is written"
+        );
+        state.bytes -= std::mem::take(&mut writer.written_bytes);
+        state.writing_since = None;
+        if !writer.is_failing {
+            state.synced = batch.last_index;
+        }
+        self.set_behind(&mut state, writer.is_failing || began.elapsed() >= SYNC_WAIT_MAX);
+        self.batch_done.notify_all();
     }
 }
 
@@ -368,12 +449,14 @@ impl State {
         let before = chunk.len();
         format(&mut chunk, &mut self.times);
         self.bytes += chunk.len() - before;
-        self.chunks.extend(Some(chunk).filter(|chunk| !chunk.is_empty()));
+        if !chunk.is_empty() {
+            self.chunks.push(chunk);
+        }
     }
 
     /// Adds a line for the entries that we have missed, once there is plenty of room again.
     fn report_losses(&mut self, clock: fn() -> u64) {
-        if self.queued < self.seen && self.bytes < QUEUE_BYTES_MAX / 2 {
+        if self.queued < self.seen && self.bytes < CROWDED_BYTES {
             let first = self.queued.0 + 1;
             let last = self.seen.0;
             self.push(|out, times| {
@@ -412,10 +495,10 @@ fn is_read(method: Method) -> bool {
     )
 }
 
-fn read_position(path: &Path, identity: u64) -> Option<LogIndex> {
-    let text = fs::read_to_string(path).ok()?;
+fn read_position(owner: &Owner) -> Option<LogIndex> {
+    let text = fs::read_to_string(owner.dir.join(POSITION_FILE)).ok()?;
     let index = text
-        .strip_prefix(&format!("{identity:016x} "))?
+        .strip_prefix(&format!("{:016x} ", owner.identity))?
         .trim()
         .parse()
         .ok()?;
@@ -423,13 +506,13 @@ fn read_position(path: &Path, identity: u64) -> Option<LogIndex> {
 }
 
 /// The text has a fixed length and fits into a sector, so it is replaced atomically, and needs no new space.
-fn write_position((path, identity): (&Path, u64), index: LogIndex) -> io::Result<()> {
+fn write_position(owner: &Owner, index: LogIndex) -> io::Result<()> {
     let file = File::options()
         .write(true)
         .create(true)
         .truncate(false)
         .mode(0o600)
-        .open(path)?;
-    file.write_all_at(format!("{identity:016x} {:020}\n", index.0).as_bytes(), 0)?;
+        .open(owner.dir.join(POSITION_FILE))?;
+    file.write_all_at(format!("{:016x} {:020}\n", owner.identity, index.0).as_bytes(), 0)?;
     file.sync_data()
 }

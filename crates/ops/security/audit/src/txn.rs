@@ -7,6 +7,14 @@ use api::etcdserverpb::request_op::Request;
 use prost::Message;
 use prost::bytes::Bytes;
 
+/// A key or a range, as a request names it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Touched {
+    pub key: Bytes,
+    /// Empty for a single key.
+    pub range_end: Bytes,
+}
+
 /// The fields of a `TxnResponse` that say which branches have run. Decoding them copies no keys or values.
 #[derive(Clone, PartialEq, Message)]
 struct Branches {
@@ -22,8 +30,8 @@ struct Nested {
     response_txn: Option<Branches>,
 }
 
-/// Each key with its `range_end`, from the branches that have run. Without a response, any branch may have.
-pub(crate) fn touched(request: &[u8], response: Option<&[u8]>) -> BTreeSet<(Bytes, Bytes)> {
+/// The keys and ranges in the branches that have run. Without a response, any branch may have.
+pub(crate) fn touched(request: &[u8], response: Option<&[u8]>) -> BTreeSet<Touched> {
     let branches = response.and_then(|response| Branches::decode(response).ok());
     let mut found = BTreeSet::new();
     collect(
@@ -34,12 +42,10 @@ pub(crate) fn touched(request: &[u8], response: Option<&[u8]>) -> BTreeSet<(Byte
     found
 }
 
-fn collect(txn: TxnRequest, branches: Option<&Branches>, found: &mut BTreeSet<(Bytes, Bytes)>) {
-    found.extend(
-        txn.compare
-            .into_iter()
-            .map(|compare| (compare.key, compare.range_end)),
-    );
+fn collect(txn: TxnRequest, branches: Option<&Branches>, found: &mut BTreeSet<Touched>) {
+    for compare in txn.compare {
+        add(found, compare.key, compare.range_end);
+    }
     let operations = match branches.map(|branches| branches.succeeded) {
         Some(true) => txn.success,
         Some(false) => txn.failure,
@@ -47,9 +53,9 @@ fn collect(txn: TxnRequest, branches: Option<&Branches>, found: &mut BTreeSet<(B
     };
     for (at, operation) in operations.into_iter().enumerate() {
         match operation.request {
-            Some(Request::RequestRange(range)) => found.extend([(range.key, range.range_end)]),
-            Some(Request::RequestDeleteRange(delete)) => found.extend([(delete.key, delete.range_end)]),
-            Some(Request::RequestPut(put)) => found.extend([(put.key, Bytes::new())]),
+            Some(Request::RequestRange(range)) => add(found, range.key, range.range_end),
+            Some(Request::RequestDeleteRange(delete)) => add(found, delete.key, delete.range_end),
+            Some(Request::RequestPut(put)) => add(found, put.key, Bytes::new()),
             Some(Request::RequestTxn(nested)) => {
                 let inner = branches.and_then(|branches| branches.responses.get(at)?.response_txn.as_ref());
                 collect(nested, inner, found);
@@ -57,4 +63,8 @@ fn collect(txn: TxnRequest, branches: Option<&Branches>, found: &mut BTreeSet<(B
             None => {}
         }
     }
+}
+
+fn add(found: &mut BTreeSet<Touched>, key: Bytes, range_end: Bytes) {
+    found.insert(Touched { key, range_end });
 }

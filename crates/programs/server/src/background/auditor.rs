@@ -42,9 +42,11 @@ impl Auditor {
     ) -> io::Result<Arc<Auditor>> {
         let shared = member.shared.clone();
         let dir = config.data_dir.join("member");
-        let ids = (shared.cluster_id, shared.member_id.0);
         // The member of a journal gets a new ID at each start.
-        let identity = ids.0 ^ if shared.journal.is_some() { 0 } else { ids.1 };
+        let identity = match shared.journal {
+            Some(_) => shared.cluster_id,
+            None => shared.cluster_id ^ shared.member_id.0,
+        };
         let reporter = log.clone();
         let owner = Arc::downgrade(&shared);
         let report = move |result: Result<(), &io::Error>| {
@@ -59,13 +61,13 @@ impl Auditor {
             ignored: config.audit_log_ignore.clone(),
         };
         let start = || {
-            audit::Log::start(
-                settings,
-                (dir.join("audit-position"), identity),
-                ids,
-                unix_ms,
-                report,
-            )
+            let owner = audit::Owner {
+                cluster_id: types::ClusterId(shared.cluster_id),
+                member_id: shared.member_id,
+                dir: dir.clone(),
+                identity,
+            };
+            audit::Log::start(settings, owner, unix_ms, report)
         };
         let audit_log = (!config.audit_log.is_empty())
             .then(start)
@@ -86,10 +88,9 @@ impl Auditor {
         });
         let view = member.views.load();
         auditor.authors.add_bound(view.revision, unix_ms());
-        auditor
-            .audit_log
-            .iter()
-            .for_each(|log| log.skip_to(view.applied_index));
+        if let Some(log) = &auditor.audit_log {
+            log.skip_to(view.applied_index);
+        }
         shared.set_wall_clock(clock.now(), unix_ms());
         let weak = Arc::downgrade(&auditor);
         let shared = Arc::downgrade(&shared);
@@ -118,14 +119,18 @@ impl Auditor {
     pub fn installed(&self, index: LogIndex, revision: types::Revision) {
         self.prompt_until.store(0, Ordering::Relaxed);
         self.authors.add_bound(revision, unix_ms());
-        self.audit_log.iter().for_each(|log| log.skip_to(index));
+        if let Some(log) = &self.audit_log {
+            log.skip_to(index);
+        }
     }
 
     /// Call this before the data file commits, since its entries won't be applied again after a crash.
     pub fn before_commit(&self, chores: &member::Chores) {
         let flushed = self.authors.flush(self.views.load().compact_revision);
         chores.report("record the authors of new revisions", &flushed, &self.log);
-        self.audit_log.iter().for_each(|log| log.wait_for_sync());
+        if let Some(log) = &self.audit_log {
+            log.wait_for_sync();
+        }
     }
 
     /// Records a call of a client, if it is of interest.
@@ -159,12 +164,14 @@ impl Auditor {
 
     /// Whether a login is for an existing user. Any other name may be a password that was typed into the wrong field.
     fn names_user(&self, login: &[u8]) -> bool {
-        let name = state_machine::author::fields(login)
-            .filter(|(field, ..)| *field == 1)
-            .last();
+        // The login may be malformed, so we look for its name instead of decoding an `AuthenticateRequest`.
+        const NAME: u64 = 1;
+        let names = state_machine::author::fields(login).filter(|(field, ..)| *field == NAME);
+        let Some((_, _, name)) = names.last() else {
+            return false;
+        };
         let view = self.views.load();
-        (name.zip(state_machine::Shared::of(&view)))
-            .is_some_and(|((.., name), shared)| shared.auth.roles_of(name).is_ok())
+        state_machine::Shared::of(&view).is_some_and(|shared| shared.auth.roles_of(name).is_ok())
     }
 }
 
@@ -205,7 +212,9 @@ fn follow_clock(auditor: &Weak<Auditor>, shared: &Weak<Shared>, clock: Clock) {
             0
         };
         auditor.prompt_until.store(until, Ordering::Relaxed);
-        auditor.audit_log.iter().for_each(|log| log.check_output());
+        if let Some(log) = &auditor.audit_log {
+            log.check_output();
+        }
         let log = &auditor.log;
         shared
             .chores

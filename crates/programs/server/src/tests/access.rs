@@ -95,7 +95,7 @@ const OWN_METHODS: &[(&str, Rank, &str)] = &[
     (doctor::EXAMINE_METHOD, Root, r#""access":"root""#),
     (doctor::TIMES_METHOD, User, "times"),
     (doctor::UNFENCE_METHOD, Root, "was_fenced"),
-    (audit::history::METHOD, Root, "hunter2"),
+    (audit::changes::METHOD, Root, "hunter2"),
 ];
 
 const CONSOLE: &[(Rank, &str)] = &[

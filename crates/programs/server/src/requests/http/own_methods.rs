@@ -18,7 +18,7 @@ pub const PATHS: [&str; 4] = [
     doctor::EXAMINE_METHOD,
     doctor::TIMES_METHOD,
     doctor::UNFENCE_METHOD,
-    audit::history::METHOD,
+    audit::changes::METHOD,
 ];
 
 /// The most revisions whose times one call can ask for.
@@ -35,7 +35,7 @@ pub async fn respond(
     connection.login = login::of_headers(front, &connection, headers).await;
     grpc_response(&match path {
         doctor::TIMES_METHOD => times(front, headers, connection).await,
-        audit::history::METHOD => history(front, headers, connection).await,
+        audit::changes::METHOD => history(front, headers, connection).await,
         doctor::UNFENCE_METHOD => unfence(front, connection).await,
         _ => doctor_page::call(front, headers, connection).await,
     })

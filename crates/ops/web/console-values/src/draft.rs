@@ -13,7 +13,7 @@ use yaml_rust2::scanner::{Marker, TScalarStyle};
 use crate::node::Node;
 
 /// How every placeholder begins.
-pub(crate) const MARK: &str = "‹masked";
+pub(crate) const PLACEHOLDER_START: &str = "‹masked";
 /// The limits for a document with secrets. Finding and replacing the secrets takes time in proportion to their product.
 const BYTES_MAX: usize = 64 << 10;
 const SECRETS_MAX: usize = 100;
@@ -43,7 +43,7 @@ impl Draft {
     /// Makes the draft of `source`, whose masked form is `tree`. Returns `None` unless every secret can be cut out.
     pub(crate) fn new(syntax: Syntax, source: &str, tree: &Node) -> Option<Draft> {
         if source.len() > BYTES_MAX
-            || source.contains(MARK)
+            || source.contains(PLACEHOLDER_START)
             || tree.masked_count() > SECRETS_MAX
             || matches!(tree, Node::Masked(_))
         {
@@ -63,7 +63,7 @@ impl Draft {
         let mut secrets = Vec::new();
         let mut end = 0;
         for (number, (range, shown)) in (1..).zip(found) {
-            let placeholder = format!("{quote}{MARK} {number}›{quote}");
+            let placeholder = format!("{quote}{PLACEHOLDER_START} {number}›{quote}");
             text += source.get(end..range.start)?;
             text += &placeholder;
             end = range.end;

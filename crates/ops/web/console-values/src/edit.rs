@@ -2,13 +2,13 @@
 
 use std::ops::Range;
 
-use crate::draft::{MARK, Secret};
+use crate::draft::{PLACEHOLDER_START, Secret};
 use crate::mask::Mask;
 use crate::value::Value;
 
 /// The number of placeholders in the text of an editor.
 pub fn count_placeholders(text: &str) -> usize {
-    text.matches(MARK).count()
+    text.matches(PLACEHOLDER_START).count()
 }
 
 /// Returns the value to store after a user has edited the [`Value::editable`] text of `stored`, which is empty for a
@@ -26,7 +26,7 @@ pub fn complete_edit(mask: &Mask, key: &[u8], stored: &[u8], text: &str) -> Resu
     kept.sort_by_key(|(at, _)| *at);
     // A value without secrets may mention a placeholder, for example if it is a copy of this console's documentation.
     let source = String::from_utf8_lossy(stored);
-    if count_placeholders(text) > kept.len() && (old.draft.is_some() || !source.contains(MARK)) {
+    if count_placeholders(text) > kept.len() && (old.draft.is_some() || !source.contains(PLACEHOLDER_START)) {
         return Err(
             "A placeholder for a masked field has been changed or copied, or its secret is no longer stored. Leave \
              each placeholder as it is, or replace it with a new value.",

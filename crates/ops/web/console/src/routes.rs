@@ -44,14 +44,14 @@ pub(crate) const ROUTES: &[Route] = &[
     route!("search", Right::SignedIn, keys::list::search),
     route!("key", Right::SignedIn, keys::one::key),
     route!("reveal", Right::SignedIn, keys::one::reveal),
-    route!("history", Right::SignedIn, keys::history::history),
-    route!("compare", Right::SignedIn, keys::history::compare),
-    route!("watch", Right::SignedIn, keys::history::watch),
+    route!("history", Right::SignedIn, keys::changes::history),
+    route!("compare", Right::SignedIn, keys::changes::compare),
+    route!("watch", Right::SignedIn, keys::changes::watch),
     route!("leases", Right::SignedIn, keys::leases::leases),
     route!("locks", Right::SignedIn, keys::leases::locks),
     // This route has the same handler as `compare`, but accepts a request body that is large enough to hold an edited
     // value.
-    route!("preview", Right::Editing, keys::history::compare),
+    route!("preview", Right::Editing, keys::changes::compare),
     route!("save", Right::Editing, keys::edit::save),
     route!("delete", Right::Editing, keys::edit::delete),
     route!("put-back", Right::Editing, keys::edit::put_back),

@@ -153,11 +153,11 @@ impl Console {
         &self,
         member: &dyn Member,
         connection: &Connection,
-        query: &audit::history::Query,
-    ) -> Result<audit::history::Page, Error> {
+        query: &audit::changes::Query,
+    ) -> Result<audit::changes::Page, Error> {
         self.as_caller(member, connection, Right::SignedIn, |context| {
             context.check_memory()?;
-            let page = crate::keys::log::page(context, query);
+            let page = crate::keys::history_command::page(context, query);
             context.audit_read("History", &page);
             page
         })

@@ -3,11 +3,11 @@
 //! The handlers read keys only through [`store::Store`], which checks permissions and masks values. They work without a
 //! quorum, except when they make a change or look up a lease's remaining time.
 
+pub(crate) mod changes;
 pub(crate) mod edit;
-pub(crate) mod history;
+pub(crate) mod history_command;
 pub(crate) mod leases;
 pub(crate) mod list;
-pub(crate) mod log;
 pub(crate) mod one;
 pub(crate) mod parts;
 mod store;

@@ -258,7 +258,8 @@ impl<'a> Store<'a> {
         Change::decode(&record)
     }
 
-    /// The last `limit` changes of the readable keys in a span among `revs`, newest first.
+    /// The last `limit` changes of the readable keys in a span among `revs`, newest first. Both a key's page and
+    /// `mainstay history` list their changes with this.
     pub fn newest_changes(
         &self,
         span: &Span,
@@ -315,6 +316,14 @@ impl<'a> Store<'a> {
     pub fn older(&self, change: &Change) -> Option<Revision> {
         let before = Some(change.revision - 1).filter(|before| *before >= self.compact_revision())?;
         Some(self.reader.last_change(&change.key, before)?.rev.main)
+    }
+
+    /// The put that a change has overwritten or deleted, if there was one and it is still stored.
+    pub fn replaced_by(&self, change: &Change) -> Result<Option<Change>, Error> {
+        match self.older(change) {
+            Some(older) if change.version != 1 => self.change(&change.key, Some(older)),
+            _ => Ok(None),
+        }
     }
 
     /// The revision of the key's next change.
@@ -547,6 +556,19 @@ impl Span {
         Span {
             start: prefix.to_vec(),
             end: Some(client::prefix_end(prefix)).filter(|end| *end != [0]),
+        }
+    }
+
+    /// The keys that a range request selects. An empty `range_end` stands for the single key.
+    pub fn of_range(key: &[u8], range_end: &[u8]) -> Span {
+        let end = match range_end {
+            [] => Some([key, &[0]].concat()),
+            [0] => None,
+            end => Some(end.to_vec()),
+        };
+        Span {
+            start: key.to_vec(),
+            end,
         }
     }
 

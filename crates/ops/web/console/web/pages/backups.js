@@ -134,7 +134,7 @@ function Timeline({ revision, status: { listing } }) {
       <//>
     </li>`;
   const foot = html`
-    <p>To get keys back, run <code>mainstay undo PREFIX</code>. To take the whole cluster back, follow <${Doc} path="docs/guides/restore.md">the restore guide<//>.</p>`;
+    <p>To get keys back, run <code>mainstay undo PREFIX --prefix</code>. To take the whole cluster back, follow <${Doc} path="docs/guides/restore.md">the restore guide<//>.</p>`;
   return html`
     <${Card} title="What can be restored" hint="As listed at ${format.clock(listing.at_ms)}" foot=${foot}>
       <div class="padded">

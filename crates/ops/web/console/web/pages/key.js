@@ -197,7 +197,7 @@ function History({ entry: { key }, open }) {
         <${Card} foot=${html`${reach(compacted)}<${More} pages=${pages} />`}>
           <${Table} columns=${columns} rows=${rows} empty=${html`<${Empty} title="No stored revisions" />`} />
         <//>
-        <p class="muted">${!mayEdit() && "This console is read-only. "}To undo changes from a terminal, for a whole prefix or from before the last compaction, run <code>mainstay undo PREFIX</code>.</p>`}
+        <p class="muted">${!mayEdit() && "This console is read-only. "}To undo changes from a terminal, for a whole prefix or from before the last compaction, run <code>mainstay undo PREFIX --prefix</code>.</p>`}
     <//>`;
 }
 

@@ -82,7 +82,7 @@ function NoKeys({ restricted, path }) {
   if (restricted) return html`<${Empty} icon="lock" title="There are no keys here that you may read" />`;
   if (path.length)
     return html`<${Empty} icon="folder" title="No key has this prefix">
-    <p>If its keys were deleted by mistake, <code>mainstay undo PREFIX</code> brings them back.</p>
+    <p>If its keys were deleted by mistake, <code>mainstay undo PREFIX --prefix</code> brings them back.</p>
   <//>`;
   return html`
     <${Empty} icon="keys" title="No keys yet">

@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 use types::{LeaseId, Revision};
 
 use super::parts;
-use super::store::{Change, Store};
+use super::store::{Change, Rev, Span, Store};
 use crate::context::Context;
 use crate::error::{Error, Kind};
 use crate::wire::{Key, escape};
@@ -52,13 +52,21 @@ pub(crate) struct WatchRequest {
 /// The stored changes of a key, newest first.
 pub(crate) fn history(context: &Context<'_>, request: HistoryRequest) -> Result<Json, Error> {
     let store = Store::new(context);
+    let key = &request.key.0;
     let mut rows = Vec::new();
-    let mut next = Some(request.before.unwrap_or(Revision::ZERO));
-    while let Some(at) = next.take_if(|_| rows.len() < HISTORY_ROWS_MAX && !store.is_exhausted()) {
-        if let Some(change) = store.change(&request.key.0, Some(at))? {
-            next = store.older(&change);
+    let mut next = None;
+    // Unlike a listing, this fails if the user may not read the key, or if a compaction has overtaken the cursor.
+    if let Some(mut change) = store.change(key, request.before)? {
+        rows.push(row(context, &store, &change, true)?);
+        let earlier = Rev::new(Revision::ZERO, 0)..Rev::new(change.revision, 0);
+        for rev in store.newest_changes(&Span::of_range(key, &[]), earlier, false, HISTORY_ROWS_MAX - 1) {
+            if store.is_exhausted() {
+                break;
+            }
+            change = store.read_change(rev)?;
             rows.push(row(context, &store, &change, true)?);
         }
+        next = store.older(&change);
     }
     let compacted = Some(store.compact_revision()).filter(|revision| *revision > Revision::ZERO);
     let compacted = compacted.map(|at| json!({"revision": at, "time": parts::origin(context, at)["time"]}));
@@ -190,9 +198,10 @@ fn count_by_prefix(counts: &mut BTreeMap<Vec<u8>, u64>, key: &[u8], watched: &[u
 
 fn row(context: &Context<'_>, store: &Store<'_>, change: &Change, has_summary: bool) -> Result<Json, Error> {
     let older = store.older(change);
-    let previous = match older {
-        Some(_) if has_summary && change.version > 1 => store.change(&change.key, older)?,
-        _ => None,
+    let previous = if has_summary && change.is_put() {
+        store.replaced_by(change)?
+    } else {
+        None
     };
     let kind = match change.version {
         0 => "delete",

@@ -15,13 +15,15 @@ The exit code is 0 if the cluster is healthy, 7 if it is degraded, and 1 if it i
   etcdctl history app/ --prefix --deleted --since=2d
   etcdctl history \"\" --prefix --since=10m -w json
 
-Changes from before the last compaction come from the backups. Secrets are masked, as in the console.",
+Changes from before the last compaction come from the backups. With --backup-target, this also works when the \
+cluster is gone. Secrets are masked, as in the console.",
     ),
     (
         "undo",
-        "  etcdctl undo app/                  # undoes the last deletion under app/
-  etcdctl undo app/ --at=\"10m ago\"   # also puts back overwritten values
-  etcdctl undo --namespace=shop      # restores a deleted Kubernetes namespace
+        "  etcdctl undo app/config                     # brings back this one deleted key
+  etcdctl undo app/ --prefix                  # undoes the last deletion under app/
+  etcdctl undo app/ --prefix --at=\"10m ago\"   # also puts back overwritten values
+  etcdctl undo --namespace=shop               # restores a deleted Kubernetes namespace
 
 The old values come from the cluster's history or, once that is compacted, from its backups. \
 Keys that were created in the meantime stay, and keys whose lease has ended are skipped.",
@@ -33,15 +35,15 @@ Keys that were created in the meantime stay, and keys whose lease has ended are 
     ),
     (
         "export",
-        "  etcdctl export app/ app.yaml
-  etcdctl export app/ | jq -r '.keys[].key'
+        "  etcdctl export app/ --prefix app.yaml
+  etcdctl export app/ --prefix | jq -r '.keys[].key'
 
 Keys with a lease are left out.",
     ),
     (
         "import",
         "  etcdctl import app.yaml
-  etcdctl export app/ | etcdctl import - --to=staging/app/ --yes
+  etcdctl export app/ --prefix | etcdctl import - --to=staging/app/ --yes
 
 The file is JSON or YAML with this structure. Binary data goes into key_base64 or value_base64.
 
@@ -219,11 +221,6 @@ The values of these variables include double quotes, as in \"PUT\" or \"DELETE\"
         "backup now",
         "  etcdctl backup now --backup-target=file:///var/backups/etcd
   etcdctl backup now --backup-target=s3://bucket/prod --name=before-upgrade",
-    ),
-    (
-        "backup get",
-        "  etcdctl history app/ --prefix --deleted --since=1d   # shows the revision of a deletion
-  etcdctl backup get app/ --prefix --before=42",
     ),
     (
         "journal create",

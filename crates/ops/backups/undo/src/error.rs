@@ -8,7 +8,7 @@ use bytes::Bytes;
 use console_values::shown;
 use types::Revision;
 
-use crate::keys::place;
+use crate::keys::Selection;
 
 /// An error of the [`Host`](crate::Host), which we hand back as it is.
 pub type HostError = Box<dyn std::error::Error>;
@@ -57,19 +57,19 @@ pub enum Error {
     /// The backups offer this revision for a time, but may have missed later writes.
     #[error("the backups may not show the keys as they were at that time")]
     MayBeStale(Revision),
-    /// The backups have this cluster's ID, but another history.
+    /// The backups have this cluster's ID, but are from a timeline that a restore has abandoned.
     #[error(
         "the backups don't match the cluster's data, probably because it was restored from a snapshot since"
     )]
-    OtherHistory(u64),
+    OtherTimeline(u64),
     /// These parts of the backups can't be searched.
     #[error("the last deletion may be in a part of the backups that we can't read. {}", .0.join(" "))]
     Damaged(Vec<String>),
-    /// Nothing was deleted under a prefix.
-    #[error("found no deletion {}{searched}", place(prefix))]
-    NoDeletionUnder {
-        /// The prefix.
-        prefix: String,
+    /// None of the selected keys was deleted.
+    #[error("found no deletion {}{searched}", keys.place())]
+    NoDeletion {
+        /// The keys.
+        keys: Selection,
         /// Where we have looked.
         searched: Searched,
         /// The key that was overwritten last, and the revision of that change.
@@ -79,8 +79,11 @@ pub enum Error {
     #[error("found no deletion of {}{}", shown(.0), .1)]
     NoDeletionOf(Bytes, Searched),
     /// This prefix was empty at this revision.
-    #[error("there were no keys {} at revision {}", place(.0), .1)]
-    NoKeys(String, i64),
+    #[error("there were no keys {} at revision {}", .0.place(), .1)]
+    NoKeys(Selection, i64),
+    /// This key didn't exist at this revision.
+    #[error("there was no key {} at revision {}", shown(.0), .1)]
+    NoKey(Bytes, i64),
     /// The name of the namespace is empty or has a slash.
     #[error("--namespace needs the name of a namespace")]
     InvalidNamespace,
@@ -111,8 +114,31 @@ pub enum Error {
 impl Error {
     /// What the user can do about it, in terms of the flags of `mainstay undo`.
     pub fn tip(&self) -> Option<String> {
+        let advice = self.advice()?;
+        if self.may_lack_prefix_flag() {
+            return Some(format!(
+                "for all keys that begin with this name, add --prefix. Otherwise, {advice}"
+            ));
+        }
+        Some(advice)
+    }
+
+    /// Whether the user has named a single key, for which we have found nothing to undo.
+    fn may_lack_prefix_flag(&self) -> bool {
+        match self {
+            Error::NoDeletion {
+                keys: Selection::Key(_),
+                overwritten,
+                ..
+            } => overwritten.is_none(),
+            Error::NoKey(..) => true,
+            _ => false,
+        }
+    }
+
+    fn advice(&self) -> Option<String> {
         Some(match self {
-            Error::NoDeletionUnder { searched, .. }
+            Error::NoDeletion { searched, .. }
             | Error::NoDeletionOf(_, searched)
             | Error::NamespaceNotDeleted { searched, exists: false, .. }
                 if matches!(searched, Searched::Backups { is_complete: false }) => "see the notes above. If the backups \
@@ -132,21 +158,21 @@ impl Error {
                 knows none. List all members in --endpoints, and give a whole minute if the time is hours ago. Or give \
                 --revision, or leave out --at to undo the last deletion".into(),
             Error::MayBeStale(revision) => format!("to use that state anyway, give --revision={revision} in place of --at"),
-            Error::OtherHistory(id) => format!(
+            Error::OtherTimeline(id) => format!(
                 "to use them anyway, add --cluster-id={id:016x}, and check the values in the preview"
             ),
             Error::Damaged(_) => "give --at or --revision. 'mainstay history --help' shows how to list the deletions \
                 that are readable".into(),
-            Error::NoDeletionUnder { searched: Searched::SinceCompaction { .. }, .. } => "if you have a backup from before \
+            Error::NoDeletion { searched: Searched::SinceCompaction { .. }, .. } => "if you have a backup from before \
                 the deletion, give its location with --backup-target. To undo an overwrite, add --before-change=KEY".into(),
-            Error::NoDeletionUnder { overwritten: Some((key, revision)), .. } => format!(
+            Error::NoDeletion { overwritten: Some((key, revision)), .. } => format!(
                 "to undo the last change, which was to {}, add --before={revision}. You can also give a time, as in \
                  --at=\"10m ago\"",
                 shown(key)
             ),
-            Error::NoDeletionUnder { .. } => "check the spelling of the prefix, including a leading slash. 'mainstay undo \
-                \"\"' finds the last deletion anywhere".into(),
-            Error::NoKeys(..) => "leave out the time or revision to go back to before the last deletion".into(),
+            Error::NoDeletion { .. } => "check the spelling, including a leading slash. 'mainstay undo \
+                \"\" --prefix' finds the last deletion anywhere".into(),
+            Error::NoKeys(..) | Error::NoKey(..) => "leave out the time or revision to go back to before the last deletion".into(),
             Error::InvalidNamespace => "for example, write --namespace=shop".into(),
             Error::NamespaceNotDeleted { exists: true, .. } => "the namespace exists. To bring back objects that were \
                 deleted from it, add a time, as in --at=\"10m ago\"".into(),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::error::PERMISSION_DENIED;
 use api::etcdserverpb as pb;
 use api::mvccpb::KeyValue;
-use backup::{Change, KeyRange, Moment, Restored, Snapshot};
+use backup::{Change, Moment, Restored, Search, Snapshot};
 use client::Client;
 use prost::Message;
 use tokio::runtime::Runtime;
@@ -16,6 +16,8 @@ use crate::keys;
 
 /// With values of the largest default size, a page still fits in a response.
 const PAGE_KEYS: i64 = 500;
+/// The size of a page without values.
+const PAGE_NAMES: i64 = 10_000;
 
 /// The program that has the user's settings and credentials.
 pub trait Host {
@@ -47,13 +49,12 @@ pub trait Backups {
     /// Loads a state whose history includes `revision`.
     fn state_with(&self, revision: Revision) -> Result<Snapshot, HostError>;
 
-    /// Does what [`backup::Restorer::find`] does, and returns its descriptions of the parts that it couldn't read.
-    fn find(
-        &self,
-        range: KeyRange<'_>,
-        since: i64,
-        see: &mut dyn FnMut(i64, Change),
-    ) -> Result<Vec<String>, HostError>;
+    /// See [`backup::Inventory::search_starts`].
+    fn search_starts(&self, until: i64) -> Vec<i64>;
+
+    /// Does what [`backup::Restorer::changes`] does, and returns its descriptions of the parts that it couldn't read.
+    fn changes(&self, search: Search<'_>, see: &mut dyn FnMut(i64, Change))
+    -> Result<Vec<String>, HostError>;
 }
 
 /// Counts keys as done. The task is over when this is dropped.
@@ -101,11 +102,7 @@ impl Connection<'_> {
     /// If a request fails.
     pub fn scan(&self, mut request: pb::RangeRequest, mut see: impl FnMut(KeyValue)) -> Result<i64, Error> {
         let mut progress = (self.progress)("reading", 0);
-        request.limit = if request.keys_only {
-            20 * PAGE_KEYS
-        } else {
-            PAGE_KEYS
-        };
+        request.limit = if request.keys_only { PAGE_NAMES } else { PAGE_KEYS };
         loop {
             let page = self.range(&request)?;
             if request.revision == 0 {
@@ -144,13 +141,13 @@ impl Connection<'_> {
         };
         match self.scan(span, &mut see) {
             // The user may have the right to these keys, but not to the ones between them.
-            Err(Error::Status(status)) if status == PERMISSION_DENIED => names.iter().try_for_each(|name| {
-                self.range(&keys::only(name, 0))?
-                    .kvs
-                    .into_iter()
-                    .for_each(&mut see);
+            Err(Error::Status(status)) if status == PERMISSION_DENIED => {
+                for name in names {
+                    let response = self.range(&keys::only(name, 0))?;
+                    response.kvs.into_iter().for_each(&mut see);
+                }
                 Ok(())
-            }),
+            }
             result => result.map(drop),
         }
     }
@@ -165,6 +162,21 @@ impl Connection<'_> {
             ..keys::only(key, 0)
         };
         Ok(self.range(&request)?.header.unwrap_or_default().cluster_id)
+    }
+
+    /// The cluster's revision. We ask for `range`, because the user may not be allowed to read anything else.
+    pub(crate) fn newest_revision(&self, range: &pb::RangeRequest) -> Result<i64, Error> {
+        let probe = pb::RangeRequest {
+            limit: 1,
+            keys_only: true,
+            ..range.clone()
+        };
+        Ok(self.range(&probe)?.header.unwrap_or_default().revision)
+    }
+
+    /// The member's status, if it tells us.
+    pub(crate) fn status(&self) -> Option<pb::StatusResponse> {
+        self.call("Maintenance/Status", &pb::StatusRequest {}).ok()
     }
 
     /// Returns all keys of a range, in order.

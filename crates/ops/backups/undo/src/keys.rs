@@ -3,6 +3,47 @@
 use api::etcdserverpb as pb;
 use bytes::Bytes;
 use client::prefix_end;
+use console_values::shown;
+
+/// The keys that a command's argument stands for. As with `get` and `del`, only `--prefix` makes it a prefix.
+#[derive(Clone, Debug)]
+pub enum Selection {
+    /// Exactly this key.
+    Key(String),
+    /// All keys that begin with this.
+    Prefix(String),
+}
+
+impl Selection {
+    /// The key or the prefix.
+    pub fn name(&self) -> &str {
+        match self {
+            Selection::Key(name) | Selection::Prefix(name) => name,
+        }
+    }
+
+    /// The request for these keys as they were at `revision`.
+    pub fn at(&self, revision: i64) -> pb::RangeRequest {
+        match self {
+            Selection::Key(key) => only(key.as_bytes(), revision),
+            Selection::Prefix(prefix) => under(prefix.as_bytes(), revision),
+        }
+    }
+
+    /// The request for these keys as they are now.
+    pub fn now(&self) -> pb::RangeRequest {
+        self.at(0)
+    }
+
+    /// The words that follow "deletion", as in "of app/config" or "under app/".
+    pub fn place(&self) -> String {
+        match self {
+            Selection::Key(key) => format!("of {}", shown(key.as_bytes())),
+            Selection::Prefix(prefix) if prefix.is_empty() => "in the cluster".to_owned(),
+            Selection::Prefix(prefix) => format!("under {}", shown(prefix.as_bytes())),
+        }
+    }
+}
 
 /// The request for all keys that begin with `prefix`, as of `revision` or, if that is 0, as of now.
 pub fn under(prefix: &[u8], revision: i64) -> pb::RangeRequest {
@@ -30,12 +71,4 @@ pub fn only(key: &[u8], revision: i64) -> pb::RangeRequest {
 /// The key that follows `key` in sort order.
 pub fn after(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
-}
-
-/// Says where the keys with a prefix are, as in "under app/".
-pub fn place(prefix: &str) -> String {
-    match prefix {
-        "" => "in the cluster".to_owned(),
-        _ => format!("under {}", console_values::shown(prefix.as_bytes())),
-    }
 }

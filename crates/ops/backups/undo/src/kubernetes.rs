@@ -13,10 +13,10 @@ use console_values::count;
 use serde_json::Value;
 
 use crate::error::Error;
-use crate::history::{History, by_key};
 use crate::keys;
 use crate::options::{Changed, Undo};
 use crate::plan::Plan;
+use crate::reader::{Reader, by_key};
 use crate::rules::{Skip, decode, is_terminating, kubernetes_path};
 
 const SERVICES: &str = "services/specs";
@@ -62,7 +62,7 @@ fn split(path: &[u8]) -> Option<(&str, &str, &str)> {
 /// Prepares the Kubernetes objects among the `past` keys of a prefix. An object with finalizers is marked as terminating
 /// before it is deleted, and would be deleted again in that form, so we take its last version without the mark.
 pub(crate) fn revive(
-    history: &mut History<'_>,
+    reader: &mut Reader<'_>,
     plan: &mut Plan,
     mut past: Vec<KeyValue>,
     present: &BTreeMap<Bytes, KeyValue>,
@@ -75,8 +75,7 @@ pub(crate) fn revive(
         has_namespace |= path.starts_with(b"namespaces/") && !present.contains_key(&kv.key);
         // If there is no such version, the rules will skip the object.
         if is_terminating(&decode(kv))
-            && let Some((earlier, _)) =
-                if_recorded(before_termination(history, &kv.key, kv.mod_revision - 1))?
+            && let Some((earlier, _)) = if_recorded(before_termination(reader, &kv.key, kv.mod_revision - 1))?
         {
             *kv = earlier;
         }
@@ -199,13 +198,13 @@ fn in_order(objects: &[Object]) -> Vec<&Object> {
 }
 
 /// Plans the restore of the namespace `name`, as of `revision` or else its last deletion.
-pub(crate) fn plan(history: &mut History<'_>, name: &str, revision: Option<i64>) -> Result<Undo, Error> {
+pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -> Result<Undo, Error> {
     if name.is_empty() || name.contains('/') {
         return Err(Error::InvalidNamespace);
     }
-    let root = format!("{}/", history.options.prefix.trim_end_matches('/'));
+    let root = format!("{}/", reader.options.keys.name().trim_end_matches('/'));
     let key = format!("{root}namespaces/{name}").into_bytes();
-    let current = history.present(keys::only(&key, 0))?.pop();
+    let current = reader.present(keys::only(&key, 0))?.pop();
     if current.as_ref().is_some_and(|kv| is_terminating(&decode(kv))) {
         return Err(Error::StillTerminating(name.to_owned()));
     }
@@ -216,17 +215,17 @@ pub(crate) fn plan(history: &mut History<'_>, name: &str, revision: Option<i64>)
     let mut deleted = None;
     let (mut namespace, revision) = match revision {
         Some(revision) => {
-            let found = before_termination(history, &key, revision)?;
+            let found = before_termination(reader, &key, revision)?;
             let is_encrypted = decode(&found.0).is_null();
             let earlier =
-                is_encrypted.then(|| before_encrypted_termination(history, &root, name, found.clone()));
+                is_encrypted.then(|| before_encrypted_termination(reader, &root, name, found.clone()));
             earlier
                 .map_or(Ok(None), if_recorded)?
                 .filter(|earlier| earlier.1 < revision)
                 .unwrap_or(found)
         }
         None => {
-            let deletion = history.last_deletion_of(&key).map_err(|error| match error {
+            let deletion = reader.last_deletion_of(&key).map_err(|error| match error {
                 Error::NoDeletionOf(key, searched) => Error::NamespaceNotDeleted {
                     key,
                     searched,
@@ -234,10 +233,10 @@ pub(crate) fn plan(history: &mut History<'_>, name: &str, revision: Option<i64>)
                 },
                 error => error,
             })?;
-            deleted = Some(history.describe(&deletion));
-            let mut found = before_termination(history, &key, deletion.before)?;
+            deleted = Some(reader.describe(&deletion));
+            let mut found = before_termination(reader, &key, deletion.before)?;
             if decode(&found.0).is_null() {
-                found = before_encrypted_termination(history, &root, name, found)?;
+                found = before_encrypted_termination(reader, &root, name, found)?;
             }
             found
         }
@@ -246,11 +245,11 @@ pub(crate) fn plan(history: &mut History<'_>, name: &str, revision: Option<i64>)
         (other.strip_prefix(root.as_bytes()).and_then(split))
             .is_some_and(|(_, namespace, _)| namespace == name)
     };
-    let past = history.read(keys::under(root.as_bytes(), revision), Some(&is_inside))?;
+    let past = reader.read(keys::under(root.as_bytes(), revision), Some(&is_inside))?;
     if decode(&namespace).is_null() {
-        namespace = surely_active(history, namespace, &past, &mut plan)?;
+        namespace = surely_active(reader, namespace, &past, &mut plan)?;
     }
-    let mut present = by_key(history.live(keys::under(root.as_bytes(), 0), Some(&is_inside))?);
+    let mut present = by_key(reader.live(keys::under(root.as_bytes(), 0), Some(&is_inside))?);
     present.extend(current.map(|kv| (kv.key.clone(), kv)));
     let objects = select(
         past.into_iter().filter_map(|kv| Object::new(&root, kv)).collect(),
@@ -260,27 +259,27 @@ pub(crate) fn plan(history: &mut History<'_>, name: &str, revision: Option<i64>)
         .iter()
         .filter(|object| !present.contains_key(&object.kv.key))
         .collect();
-    plan.warnings.extend(conflicts(history, &root, &missing)?);
+    plan.warnings.extend(conflicts(reader, &root, &missing)?);
     let ordered =
         std::iter::once(namespace).chain(in_order(&objects).into_iter().map(|object| object.kv.clone()));
-    let overwrites = history.options.changed == Changed::Overwrite;
-    history.add_steps(&mut plan, ordered.collect(), present, overwrites)?;
+    let overwrites = reader.options.changed == Changed::Overwrite;
+    reader.add_steps(&mut plan, ordered.collect(), present, overwrites)?;
     Ok(Undo {
         plan,
         revision,
-        is_from_backups: history.has_read_backups(),
+        is_from_backups: reader.has_read_backups(),
         deleted,
     })
 }
 
 /// Goes back from `revision` to the last revision at which the namespace wasn't terminating.
 fn before_termination(
-    history: &mut History<'_>,
+    reader: &mut Reader<'_>,
     key: &[u8],
     mut revision: i64,
 ) -> Result<(KeyValue, i64), Error> {
     loop {
-        let Some(kv) = history.read(keys::only(key, revision), None)?.pop() else {
+        let Some(kv) = reader.read(keys::only(key, revision), None)?.pop() else {
             return Err(Error::NoNamespace(revision));
         };
         if !is_terminating(&decode(&kv)) {
@@ -295,34 +294,34 @@ fn before_termination(
 /// status only between passes. So we go back to before the last write to the namespace that precedes that account's
 /// deletion.
 fn before_encrypted_termination(
-    history: &mut History<'_>,
+    reader: &mut Reader<'_>,
     root: &str,
     name: &str,
     (last, revision): (KeyValue, i64),
 ) -> Result<(KeyValue, i64), Error> {
     let account = format!("{root}serviceaccounts/{name}/default");
     // If the account still existed, this state is from an older backup, and the termination had not begun.
-    if !history
+    if !reader
         .read(keys::only(account.as_bytes(), revision), None)?
         .is_empty()
     {
         return Ok((last, revision));
     }
-    let deletion = history
+    let deletion = reader
         .last_deletion_of(account.as_bytes())
         .map_err(|error| match error {
             Error::NoDeletionOf(key, searched) => Error::UnknownTermination(key, searched),
             error => error,
         })?;
-    let (marked, _) = before_termination(history, &last.key, deletion.before)?;
-    before_termination(history, &last.key, marked.mod_revision - 1)
+    let (marked, _) = before_termination(reader, &last.key, deletion.before)?;
+    before_termination(reader, &last.key, marked.mod_revision - 1)
 }
 
 /// Goes back to a version of an encrypted Namespace that can't be terminating, which `namespace` may be if the controller
 /// first waited for pods to stop. Nothing can be created in a terminating namespace, so we take the version that was
 /// current when the newest of its `objects` was created.
 fn surely_active(
-    history: &mut History<'_>,
+    reader: &mut Reader<'_>,
     mut namespace: KeyValue,
     objects: &[KeyValue],
     plan: &mut Plan,
@@ -335,7 +334,7 @@ fn surely_active(
     let is_in_doubt = namespace.mod_revision > newest;
     while namespace.mod_revision > newest {
         // If the earlier version is beyond the history, this one is the best that there is.
-        let earlier = history.read(keys::only(&namespace.key, namespace.mod_revision - 1), None);
+        let earlier = reader.read(keys::only(&namespace.key, namespace.mod_revision - 1), None);
         let Some(earlier) = if_recorded(earlier)?.unwrap_or_default().pop() else {
             break;
         };
@@ -420,11 +419,11 @@ fn allocations(service: &Value) -> Vec<String> {
 }
 
 /// Checks the objects that we are about to create against what they refer to outside of their namespace.
-fn conflicts(history: &History<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Error> {
-    let read = |path: String| history.present(keys::under(format!("{root}{path}").as_bytes(), 0));
+fn conflicts(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Error> {
+    let read = |path: String| reader.present(keys::under(format!("{root}{path}").as_bytes(), 0));
     let get = |path: String| {
         Ok::<_, Error>(
-            history
+            reader
                 .present(keys::only(format!("{root}{path}").as_bytes(), 0))?
                 .pop(),
         )

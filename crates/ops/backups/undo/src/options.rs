@@ -2,12 +2,13 @@
 
 use backup::Moment;
 
+use crate::keys::Selection;
 use crate::plan::Plan;
 
 /// What to undo, and where.
 pub struct Options {
-    /// The prefix of the keys. With a `namespace`, this is the API server's `--etcd-prefix`.
-    pub prefix: String,
+    /// The keys. With a `namespace`, this is the API server's `--etcd-prefix`.
+    pub keys: Selection,
     /// The Kubernetes namespace to restore.
     pub namespace: Option<String>,
     /// The state to go back to. By default, that is the state before the last deletion.
@@ -26,7 +27,7 @@ pub struct Options {
 /// What to do with a key that has changed since the state that we go back to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Changed {
-    /// Overwrite it if the user has chosen a moment for a prefix, and otherwise keep it.
+    /// Overwrite it if the user has chosen a moment and no namespace, and otherwise keep it.
     Default,
     /// Put the old value back.
     Overwrite,

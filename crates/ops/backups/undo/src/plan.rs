@@ -112,12 +112,7 @@ impl Plan {
         let mut progress = (member.progress)("writing", self.steps.len() as u64);
         let mut batches = VecDeque::from([&mut self.steps[..]]);
         while let Some(steps) = batches.pop_front().filter(|steps| !steps.is_empty()) {
-            let mut size = 0;
-            let fitting = steps.iter().take(BATCH_KEYS).take_while(|step| {
-                size += 2 * step.wanted.key.len() + step.wanted.value.len();
-                size <= BATCH_BYTES
-            });
-            let length = fitting.count().max(1);
+            let length = batch_length(steps);
             let (batch, rest) = steps.split_at_mut(length);
             if !rest.is_empty() {
                 batches.push_front(rest);
@@ -125,6 +120,7 @@ impl Plan {
             if let [step] = batch {
                 step.outcome = step.write_alone(member)?;
             } else if !write_together(member, batch)? {
+                // Halve the batch until the key that the member refuses is alone.
                 let (first, second) = batch.split_at_mut(length / 2);
                 batches.push_front(second);
                 batches.push_front(first);
@@ -134,6 +130,19 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+/// How many of the first `steps` go into one transaction. A step that exceeds the limit by itself goes alone.
+fn batch_length(steps: &[Step]) -> usize {
+    let mut bytes = 0;
+    for (at, step) in steps.iter().enumerate() {
+        // The key appears both in the condition and in the write.
+        bytes += 2 * step.wanted.key.len() + step.wanted.value.len();
+        if at == BATCH_KEYS || bytes > BATCH_BYTES {
+            return at.max(1);
+        }
+    }
+    steps.len()
 }
 
 /// Makes several changes in one transaction. Returns false if the member refused it, but may accept a part of it.

@@ -94,30 +94,36 @@ pub(crate) fn is_terminating(fields: &serde_json::Value) -> bool {
 
 /// Whether a key is a Kubernetes Lease, or is named after its lease, which is how etcd's client libraries queue.
 pub(crate) fn is_lock(key: &[u8], lease: i64) -> bool {
-    let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    let mut paths = KUBERNETES_ROOTS
+    is_kubernetes_lease(key) || is_named_after(key, lease)
+}
+
+fn is_kubernetes_lease(key: &[u8]) -> bool {
+    KUBERNETES_ROOTS
         .iter()
-        .filter_map(|root| key.strip_prefix(root.as_bytes())?.strip_prefix(b"leases/"));
-    paths.any(|path| path.contains(&b'/'))
-        || lease != 0
-            && [format!("{lease:x}"), lease.to_string()]
-                .iter()
-                .any(|id| id.as_bytes() == name)
+        .filter_map(|root| key.strip_prefix(root.as_bytes())?.strip_prefix(b"leases/"))
+        .any(|path| path.contains(&b'/'))
+}
+
+/// Whether a key's last segment is the lease ID, in hexadecimal or in decimal.
+fn is_named_after(key: &[u8], lease: i64) -> bool {
+    let name = key.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    lease != 0 && (name == format!("{lease:x}").as_bytes() || name == lease.to_string().as_bytes())
 }
 
 /// Whether a key is a lock or records a leader. Unlike [`is_lock`], this also looks at the value, so it finds Leases under
 /// another `--etcd-prefix`, and the objects in which older Kubernetes controllers record their leader.
 fn is_held(kv: &KeyValue) -> bool {
+    if is_lock(&kv.key, kv.lease) {
+        return true;
+    }
+    // The key of an object ends in resource/namespace/name.
     let resource = kv.key.rsplit(|byte| *byte == b'/').nth(2);
-    is_lock(&kv.key, kv.lease)
-        || matches!(resource, Some(b"leases" | b"configmaps" | b"endpoints"))
-            && Value::revealed(&kv.key, &kv.value)
-                .document()
-                .is_some_and(|object| {
-                    object["spec"]["holderIdentity"].is_string()
-                        || object["metadata"]["annotations"]["control-plane.alpha.kubernetes.io/leader"]
-                            .is_string()
-                })
+    matches!(resource, Some(b"leases" | b"configmaps" | b"endpoints")) && names_a_leader(&decode(kv))
+}
+
+fn names_a_leader(object: &serde_json::Value) -> bool {
+    object["spec"]["holderIdentity"].is_string()
+        || object["metadata"]["annotations"]["control-plane.alpha.kubernetes.io/leader"].is_string()
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use api::error::{AUTH_FAILED, PERMISSION_DENIED, USER_EMPTY};
 use api::etcdserverpb as pb;
 use audit::Origin;
-use audit::history::{METHOD, Page, Query, Row, difference};
-use backup::{ChangeKind, format_time};
+use audit::changes::{METHOD, Page, Query, Row, difference};
+use backup::{Change, ChangeKind, Search, Values, format_time};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -16,11 +16,12 @@ use console_values::{Mask, Value};
 use prost::Message;
 use serde_json::{Map, json};
 use tokio::runtime::Runtime;
+use undo::Backups as _;
 
 use super::backup::{Backups, CLUSTER_ID, KEY_FILE, TARGET, WORK_DIR};
 use crate::context::Context;
 use crate::context::print::Format;
-use crate::flags::{Command, Kind, command, flag, key_range, switch, text_flag};
+use crate::flags::{Command, Kind, Parsed, command, flag, key_range, switch, text_flag};
 use crate::terminal::{BAD, FAINT, GOOD, NAME, WARNING, ago, paint, shown};
 use crate::{EXIT_ERROR, Failure, json};
 
@@ -30,7 +31,7 @@ pub(crate) const HISTORY: Command = command(
     "Shows who changed or deleted keys, when, and how, newest first",
 )
 .flags(&[
-    switch("prefix", "Select all keys that begin with the given key"),
+    super::plan::PREFIX,
     switch("deleted", "List only deletions"),
     text_flag(
         "since",
@@ -49,10 +50,10 @@ pub(crate) const HISTORY: Command = command(
 
 /// The changes are held in memory, so even `--limit=0` has a limit.
 const ROWS_MAX: usize = 200_000;
-/// Without `--since`, we look this many seconds back in the backups, until we find something.
-const AGES: [i64; 4] = [3600, 2 * 86_400, 14 * 86_400, i64::MAX];
 /// The most bytes of keys in one query, which has to fit into a header.
 const QUERY_BYTES_MAX: usize = 4096;
+/// What protobuf adds to each of those keys.
+const KEY_OVERHEAD_BYTES: usize = 3;
 
 pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let parsed = &context.parsed;
@@ -67,28 +68,10 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
             "for example, 'mainstay history app/config', or 'mainstay history app/ --prefix --since=1h'",
         ));
     };
-    let (start, end) = key_range(parsed, key)?;
-    let time = |flag| {
-        let time = parsed
-            .given(flag)
-            .then(|| backup::parse_time(parsed.text(flag), backup::now()));
-        time.transpose()
-            .map_err(|error| Failure::bad_args(error.to_string()))
-    };
     let limit =
         usize::try_from(parsed.int("limit")).map_err(|_| Failure::bad_args("--limit can't be negative"))?;
     let limit = if limit == 0 { ROWS_MAX } else { limit.min(ROWS_MAX) };
-    let query = Query {
-        key: start.into(),
-        range_end: end.into(),
-        since: time("since")?,
-        // Periods consist of whole seconds, so a fraction makes that second count.
-        until: time("until")?.map(|until| until + i64::from(parsed.text("until").contains('.'))),
-        only_deletions: parsed.is("deleted"),
-        // One more shows whether the list is complete.
-        limit: limit as u64 + 1,
-        ..Query::default()
-    };
+    let query = query_of(parsed, key, limit)?;
     let context = &super::doctor::installed::daily_connection(context).0;
     let Found {
         mut rows, mut notes, ..
@@ -124,6 +107,28 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     Ok(())
 }
 
+fn query_of(parsed: &Parsed, key: &str, limit: usize) -> Result<Query, Failure> {
+    let (start, end) = key_range(parsed, key)?;
+    let time = |flag| {
+        let time = parsed
+            .given(flag)
+            .then(|| backup::parse_time(parsed.text(flag), backup::now()));
+        time.transpose()
+            .map_err(|error| Failure::bad_args(error.to_string()))
+    };
+    Ok(Query {
+        key: start.into(),
+        range_end: end.into(),
+        since: time("since")?,
+        // Periods consist of whole seconds, so a fraction makes that second count.
+        until: time("until")?.map(|until| until + i64::from(parsed.text("until").contains('.'))),
+        only_deletions: parsed.is("deleted"),
+        // One more shows whether the list is complete.
+        limit: limit as u64 + 1,
+        ..Query::default()
+    })
+}
+
 /// The changes that we have found, newest first.
 #[derive(Default)]
 struct Found {
@@ -139,28 +144,12 @@ struct Found {
 fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Failure> {
     let mut found = Found::default();
     if !context.parsed.given(CLUSTER_ID.name) {
-        let is_final = |failure: &Failure| {
-            [PERMISSION_DENIED, AUTH_FAILED, USER_EMPTY]
-                .iter()
-                .any(|it| failure.is(it))
-        };
-        let mut answer = from_member(context, runtime, query.clone());
-        // The endpoint that has answered first may run etcd.
-        for endpoint in context
-            .endpoints()
-            .into_iter()
-            .filter(|_| context.endpoints.len() > 1)
-        {
-            if answer.as_ref().is_err_and(|failure| !is_final(failure)) {
-                let mut pinned = context.clone();
-                pinned.endpoints = vec![endpoint];
-                answer = from_member(&pinned, runtime, query.clone()).or(answer);
-            }
-        }
-        match answer {
+        match from_any_member(context, runtime, query) {
             Ok(answer) if answer.compacted.is_none() => return Ok(answer),
             Ok(answer) => found = answer,
-            Err(failure) if is_final(&failure) || super::backup::setting(context, TARGET.name).is_empty() => {
+            Err(failure)
+                if is_denial(&failure) || super::backup::setting(context, TARGET.name).is_empty() =>
+            {
                 return Err(failure);
             }
             Err(failure) => (found.notes).push(format!(
@@ -179,7 +168,8 @@ fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Fa
     // Downloading and replaying backups takes time, so we only do that unasked if we have nothing to show.
     if recent as u64 >= query.limit {
         return Ok(found);
-    } else if query.since.is_none() && found.rows.iter().any(|row| row.origin.unix_ms.is_some()) {
+    }
+    if query.since.is_none() && found.rows.iter().any(|row| row.origin.unix_ms.is_some()) {
         found.notes.extend(
             lost.map(|lost| format!("{lost} To search the backups too, add a period such as --since=7d.")),
         );
@@ -189,10 +179,8 @@ fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Fa
         Some(id) => Backups::of_cluster(context, id),
         None => Backups::open(context),
     };
-    match (
-        backups.and_then(|backups| add_older(&mut found, &backups, query)),
-        lost,
-    ) {
+    let searched = backups.and_then(|backups| add_older(&mut found, &backups, query));
+    match (searched, lost) {
         (Ok(()), _) => {}
         (Err(failure), Some(lost)) if !context.parsed.given(TARGET.name) => {
             found.notes.push(format!(
@@ -207,52 +195,76 @@ fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Fa
 
 /// Adds the changes from the backups.
 fn add_older(found: &mut Found, backups: &Backups<'_>, query: &Query) -> Result<(), Failure> {
-    let until = query.until.unwrap_or(backup::now());
-    let starts = (query.since).map_or(AGES.map(|age| until.saturating_sub(age)).to_vec(), |since| {
-        vec![since]
-    });
+    let starts = match query.since {
+        Some(since) => vec![since],
+        None => backups.search_starts(query.until.unwrap_or(backup::now())),
+    };
     // What came before a fork may have been undone by a restore, and its revisions have been used again.
-    let fork = backups
-        .last_fork()
-        .filter(|_| found.cluster_id.is_some())
-        .unwrap_or(i64::MIN);
-    for (round, since) in starts.iter().map(|since| fork.max(*since)).enumerate() {
+    let earliest = match backups.last_fork() {
+        Some(fork) if found.cluster_id.is_some() => fork,
+        _ => i64::MIN,
+    };
+    for start in starts {
+        let since = start.max(earliest);
         let (older, notes) = from_backups(backups, query, since, found)?;
-        let is_all = since == fork || backups.begin_after(since);
-        if older.is_empty() && !is_all && round + 1 < starts.len() {
+        let is_last_round = query.since.is_some() || since == earliest;
+        if older.is_empty() && !is_last_round {
             continue;
         }
         found.notes.extend(notes);
-        if query.since.is_none() && !is_all {
+        if !is_last_round {
             found.notes.push(format!(
                 "The backups were only searched back to {}. --since goes further.",
                 format_time(since)
             ));
         }
-        let known = BTreeMap::from_iter(
-            found
-                .rows
-                .iter()
-                .enumerate()
-                .map(|(at, row)| ((row.revision, row.key.clone()), at)),
-        );
-        for row in older {
-            // A full backup only knows that a change came before it, whereas the member may know more.
-            match known
-                .get(&(row.revision, row.key.clone()))
-                .map(|at| &mut found.rows[*at])
-            {
-                Some(own) if own.origin.unix_ms.is_none() || own.origin == row.origin => *own = row,
-                Some(_) => {}
-                None => found.rows.push(row),
-            }
-        }
+        merge(found, older);
         break;
+    }
+    Ok(())
+}
+
+/// Adds rows from the backups. The member may have listed some of them too, since a compaction keeps each key's last put.
+fn merge(found: &mut Found, older: Vec<Row>) {
+    let mut positions = BTreeMap::new();
+    for (at, row) in found.rows.iter().enumerate() {
+        positions.insert((row.revision, row.key.clone()), at);
+    }
+    for row in older {
+        let Some(&at) = positions.get(&(row.revision, row.key.clone())) else {
+            found.rows.push(row);
+            continue;
+        };
+        // The backups know the previous value, but a full backup has no time or author, whereas the member may.
+        let own = &mut found.rows[at];
+        if own.origin.unix_ms.is_none() || own.origin == row.origin {
+            *own = row;
+        }
     }
     found
         .rows
         .sort_by_key(|row| Reverse(row.revision.or(found.compacted)));
-    Ok(())
+}
+
+/// Whether the cluster has refused the user, in which case we look no further.
+fn is_denial(failure: &Failure) -> bool {
+    failure.is(&PERMISSION_DENIED) || failure.is(&AUTH_FAILED) || failure.is(&USER_EMPTY)
+}
+
+/// The endpoint that answers first may run etcd, so after a failure we try each of them in turn.
+fn from_any_member(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Failure> {
+    let failure = match from_member(context, runtime, query.clone()) {
+        Err(failure) if !is_denial(&failure) && context.endpoints.len() > 1 => failure,
+        answer => return answer,
+    };
+    for endpoint in context.endpoints() {
+        let mut pinned = context.clone();
+        pinned.endpoints = vec![endpoint];
+        if let Ok(found) = from_member(&pinned, runtime, query.clone()) {
+            return Ok(found);
+        }
+    }
+    Err(failure)
 }
 
 fn from_member(context: &Context, runtime: &Runtime, mut query: Query) -> Result<Found, Failure> {
@@ -277,7 +289,8 @@ fn from_member(context: &Context, runtime: &Runtime, mut query: Query) -> Result
     let limit = query.limit;
     loop {
         let page = ask(context, runtime, member.client.endpoint(), &query)?;
-        (found.compacted, found.mask) = (page.compacted, page.mask());
+        found.compacted = page.compacted;
+        found.mask = page.mask();
         found.rows.extend(page.rows);
         query.limit = limit.saturating_sub(found.rows.len() as u64);
         match page.next {
@@ -302,30 +315,39 @@ fn ask(context: &Context, runtime: &Runtime, endpoint: &str, query: &Query) -> R
     }
 }
 
-/// The origin of the last change of each key, as far as the member at `endpoint` knows it, and its rules for secrets.
+/// What a member tells us for the preview of `undo`.
+#[derive(Default)]
+pub(super) struct LastChanges {
+    pub(super) by_key: BTreeMap<Vec<u8>, Row>,
+    /// The member's rules for secrets.
+    pub(super) mask: Mask,
+}
+
+/// The origin of the last change of each key, as far as the member at `endpoint` knows it.
 pub(super) fn last_changes<'a>(
     context: &Context,
     runtime: &Runtime,
     endpoint: &str,
     keys: impl Iterator<Item = &'a Bytes>,
-) -> (BTreeMap<Vec<u8>, Row>, Mask) {
-    let mut mask = Mask::default();
+) -> LastChanges {
     let mut keys = keys.filter(|key| key.len() < QUERY_BYTES_MAX).peekable();
-    let mut found = BTreeMap::new();
+    let mut found = LastChanges::default();
     while keys.peek().is_some() {
         let mut query = Query::default();
         let mut bytes = 0;
         while let Some(key) = keys.next_if(|key| bytes + key.len() < QUERY_BYTES_MAX) {
-            bytes += key.len() + 3;
+            bytes += key.len() + KEY_OVERHEAD_BYTES;
             query.last_of.push(key.to_vec());
         }
         let Ok(page) = ask(context, runtime, endpoint, &query) else {
             break;
         };
-        mask = page.mask();
-        found.extend(page.rows.into_iter().map(|row| (row.key.clone(), row)));
+        found.mask = page.mask();
+        found
+            .by_key
+            .extend(page.rows.into_iter().map(|row| (row.key.clone(), row)));
     }
-    (found, mask)
+    found
 }
 
 /// The last changes in the backups since a time, up to the member's last compaction.
@@ -335,49 +357,45 @@ fn from_backups(
     since: i64,
     found: &Found,
 ) -> Result<(Vec<Row>, Vec<String>), Failure> {
-    let compacted = found.compacted;
-    let mask = &found.mask;
-    let mut last = VecDeque::new();
-    let mut notes = backups.with_restorer(|restorer| {
-        restorer.find_with_values((&query.key, &query.range_end), since, &mut |time, mut change| {
-            if change.origin.unix_ms.is_none() && !change.is_inferred {
-                (change.origin.unix_ms, change.origin.is_approximate) = (Some(time as u64 * 1000), true);
-            }
-            let second = change.origin.unix_ms.map_or(time, |ms| (ms / 1000) as i64);
-            let is_wanted = (since..query.until.unwrap_or(i64::MAX)).contains(&second)
-                && (change.kind == ChangeKind::Delete || !query.only_deletions)
-                && change
-                    .revision
-                    .zip(compacted)
-                    .is_none_or(|(revision, compacted)| revision.0 <= compacted)
-                && !console_values::has_secret_name(&change.key);
-            last.extend(is_wanted.then_some(change));
-            if last.len() as u64 > query.limit {
-                last.pop_front();
-            }
-        })
-    })?;
-    notes.extend(backups.gaps_since(since, compacted));
-    let row = |change: backup::Change| {
-        let value = |pair: &[u8]| match mvcc::Record::decode(pair).filter(|record| record.version > 0) {
-            Some(record) => (record.version, Value::new(mask, &change.key, record.value)),
-            None => (0, Value::new(mask, b"", b"")),
-        };
-        let (version, new) = value(change.pair.as_deref().unwrap_or_default());
-        let old = change
-            .previous
-            .as_deref()
-            .or((version == 1).then_some(&[]))
-            .map(|pair| value(pair).1);
-        Row {
-            difference: difference(old.as_ref(), &new),
-            revision: change.revision.map(|revision| revision.0),
-            version,
-            origin: change.origin,
-            key: change.key,
-        }
+    let search = Search {
+        range: (&query.key, &query.range_end),
+        since,
+        only: query.only_deletions.then_some(ChangeKind::Delete),
+        values: Values::Included,
     };
-    Ok((last.into_iter().rev().map(row).collect(), notes))
+    let period = since..query.until.unwrap_or(i64::MAX);
+    let mut last = VecDeque::new();
+    let mut notes = backups.changes(search, &mut |recorded_at, change| {
+        let is_in_period = period.contains(&change.time().unwrap_or(recorded_at));
+        let is_in_cluster = match (change.revision, found.compacted) {
+            (Some(revision), Some(compacted)) => revision.0 > compacted,
+            _ => false,
+        };
+        if is_in_period && !is_in_cluster && !console_values::has_secret_name(&change.key) {
+            last.push_back(change);
+        }
+        if last.len() as u64 > query.limit {
+            last.pop_front();
+        }
+    })?;
+    notes.extend(backups.gaps_since(since, found.compacted));
+    let rows = last.into_iter().rev().map(|change| row_of(change, &found.mask));
+    Ok((rows.collect(), notes))
+}
+
+fn row_of(change: Change, mask: &Mask) -> Row {
+    let put = change.pair.as_deref().and_then(mvcc::Record::decode);
+    let previous = change.previous.as_deref().and_then(mvcc::Record::decode);
+    let version = put.as_ref().map_or(0, |put| put.version);
+    let new = put.map(|put| Value::new(mask, &change.key, put.value));
+    let old = previous.map(|put| Value::new(mask, &change.key, put.value));
+    Row {
+        difference: difference(version, old.as_ref(), new.as_ref()),
+        revision: change.revision.map(|revision| revision.0),
+        version,
+        origin: change.origin,
+        key: change.key,
+    }
 }
 
 /// The author or the cause of a change, as the end of a sentence such as "deleted by alice".
@@ -412,7 +430,7 @@ fn verb(row: &Row) -> &'static str {
 
 fn print_revision(rows: &[Row]) {
     let first = &rows[0];
-    let origin = &rows[0].origin;
+    let origin = &first.origin;
     let revision = first
         .revision
         .map_or("unknown".to_owned(), |revision| revision.to_string());

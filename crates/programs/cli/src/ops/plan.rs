@@ -7,6 +7,7 @@ use client::Client;
 use console_values::{Mask, Value};
 use serde_json::{Map, json};
 use tokio::runtime::Runtime;
+use undo::keys::Selection;
 use undo::{Action, Connection, Error, Outcome, Plan, Skip, Step};
 
 use crate::context::print::Format;
@@ -16,6 +17,7 @@ use crate::progress::Progress;
 use crate::terminal::{self, BAD, FAINT, GOOD, WARNING, brief, confirm, count, fit, paint, shown};
 use crate::{EXIT_ERROR, Failure, json};
 
+pub(super) const PREFIX: Flag = switch("prefix", "Select all keys that begin with the given key");
 pub(super) const YES: Flag = switch("yes", "Make the changes without asking").short('y');
 pub(super) const DRY_RUN: Flag = switch("dry-run", "List every change, and make none");
 pub(super) const ALLOW_EMPTY: Flag = switch(
@@ -39,7 +41,7 @@ pub(super) struct Proposal {
     /// What the user has to change to repeat the command, as the end of a sentence.
     pub(super) to_repeat: String,
     /// The changes that the plan undoes, by key.
-    pub(super) last_changes: BTreeMap<Vec<u8>, audit::history::Row>,
+    pub(super) last_changes: BTreeMap<Vec<u8>, audit::changes::Row>,
     /// What the preview hides.
     pub(super) mask: Mask,
 }
@@ -56,6 +58,18 @@ pub(super) fn check_flags(context: &Context) -> Result<(), Failure> {
             .unsupported()
             .with_tip("use -w json, or leave out -w")),
     }
+}
+
+/// The keys that a command's argument selects, by the rule of `get` and `del`.
+pub(super) fn selection(context: &Context, argument: &str) -> Result<Selection, Failure> {
+    if context.parsed.is(PREFIX.name) {
+        return Ok(Selection::Prefix(argument.to_owned()));
+    }
+    if argument.is_empty() {
+        return Err(Failure::bad_args("the key is empty")
+            .with_tip("check for a shell variable that isn't set. For all keys, add --prefix"));
+    }
+    Ok(Selection::Key(argument.to_owned()))
 }
 
 /// Whether a prefix is what `$A` or `/$A/` turns into if the variable isn't set. Many clusters have all keys under `/`.
@@ -89,7 +103,7 @@ pub(super) fn connect<'a>(context: &Context, runtime: &'a Runtime) -> Result<Con
 }
 
 /// Writes a plan. Fails if that stops early, or if the member refuses a key for a reason that the user has to remove.
-pub(super) fn write(plan: &mut Plan, member: &Connection<'_>) -> Result<(), Failure> {
+fn write(plan: &mut Plan, member: &Connection<'_>) -> Result<(), Failure> {
     plan.write(member).map_err(|error| {
         let key = plan
             .having(Outcome::Planned)

@@ -1,4 +1,4 @@
-//! The commands `export` and `import`, which copy the keys under a prefix to a readable file and back.
+//! The commands `export` and `import`, which copy keys to a readable file and back.
 
 use std::collections::BTreeMap;
 use std::io::{BufWriter, IsTerminal, Read, Write};
@@ -6,11 +6,12 @@ use std::path::Path;
 
 use api::mvccpb::KeyValue;
 use tokio::runtime::Runtime;
+use undo::keys::Selection;
 use undo::{Plan, Skip, is_locked, keys};
 
 use super::contexts::replace_file;
 use super::document::Document;
-use super::plan::{self, ALLOW_EMPTY, DRY_RUN, Proposal, YES};
+use super::plan::{self, ALLOW_EMPTY, DRY_RUN, PREFIX, Proposal, YES};
 use crate::context::Context;
 use crate::flags::{Command, command, switch, text_flag};
 use crate::output::{file_to_replace, open_stream};
@@ -19,10 +20,11 @@ use crate::{EXIT_ERROR, EXIT_INVALID_INPUT, Failure, screen};
 
 pub(crate) const EXPORT: Command = command(
     &["export"],
-    "[options] <prefix> [file]",
-    "Writes the keys under a prefix to a JSON or YAML file, or to standard output",
+    "[options] <key> [file]",
+    "Writes a key, or with --prefix all keys under a prefix, to a JSON or YAML file, or to standard output",
 )
 .flags(&[
+    PREFIX,
     text_flag(
         "format",
         "json or yaml (default: yaml if the file's name ends in .yaml or .yml, otherwise json)",
@@ -50,15 +52,16 @@ pub(crate) const IMPORT: Command = command(
 ]);
 
 pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
-    let (prefix, file) = match context.args() {
-        [prefix] => (prefix, "-"),
-        [prefix, file] => (prefix, file.as_str()),
+    let (key, file) = match context.args() {
+        [key] => (key, "-"),
+        [key, file] => (key, file.as_str()),
         _ => {
             return Err(Failure::bad_args(
-                "give a prefix, or \"\" for all keys, and optionally a file",
+                "give a key, or a prefix with --prefix, and optionally a file",
             ));
         }
     };
+    let selection = plan::selection(context, key)?;
     let write = match context.parsed.text("format") {
         "yaml" => Document::write_yaml,
         "" if file.ends_with(".yaml") || file.ends_with(".yml") => Document::write_yaml,
@@ -68,13 +71,22 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
     let member = plan::connect(context, runtime)?;
     let mut pairs = Vec::new();
     let mut leased = 0;
-    let request = keys::under(prefix.as_bytes(), 0);
-    let revision = member.scan(request, |kv| match kv.lease {
+    let revision = member.scan(selection.now(), |kv| match kv.lease {
         0 => pairs.push((kv.key.to_vec(), kv.value.to_vec())),
         _ => leased += 1,
     })?;
+    let prefix = match selection {
+        Selection::Prefix(prefix) => Some(prefix),
+        // A script that has forgotten --prefix must not go on with an empty file.
+        Selection::Key(_) if pairs.is_empty() && leased == 0 => {
+            let text = format!("there is no key {}", shown(key.as_bytes()));
+            return Err(Failure::new(EXIT_ERROR, text)
+                .with_tip("for all keys that begin with this name, add --prefix"));
+        }
+        Selection::Key(_) => None,
+    };
     let document = Document {
-        prefix: Some(prefix.clone()),
+        prefix,
         pairs,
         has_end: true,
     };
@@ -98,7 +110,7 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
             Some(_) if document.pairs.is_empty() && !context.parsed.is(ALLOW_EMPTY.name) && has_keys() => {
                 let text = format!(
                     "there are no keys to export under {}, but {file} has some",
-                    shown(prefix.as_bytes())
+                    shown(key.as_bytes())
                 );
                 return Err(Failure::new(EXIT_ERROR, text)
                     .with_tip("check the prefix, or add --allow-empty to replace the file anyway"));
@@ -117,7 +129,7 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
             count(leased, "key")
         );
     } else if document.pairs.is_empty() {
-        note!("Warning: no key begins with {}.", shown(prefix.as_bytes()));
+        note!("Warning: no key begins with {}.", shown(key.as_bytes()));
     }
     Ok(())
 }

@@ -1,24 +1,27 @@
 //! The command `undo`, which brings back keys that were deleted or overwritten, while the cluster keeps running.
 
 use tokio::runtime::Runtime;
-use undo::{Changed, Connection, HostError, Options, Undo};
+use undo::keys::Selection;
+use undo::{Changed, Connection, Deleted, HostError, Options, Undo};
 
 use super::backup::{Backups, CLUSTER_ID, KEY_FILE, TARGET, WORK_DIR};
-use super::plan::{self, ALLOW_EMPTY, DRY_RUN, Proposal, YES};
+use super::plan::{self, ALLOW_EMPTY, DRY_RUN, PREFIX, Proposal, YES};
 use crate::context::Context;
 use crate::flags::{Command, command, switch, text_flag};
-use crate::terminal::{ago, count};
+use crate::terminal::{ago, count, shown};
 use crate::{Failure, moment};
 
 /// For how many keys the preview says who has changed them.
 const AUTHORS_MAX: usize = 1000;
+/// The default of the API server's `--etcd-prefix`.
+const KUBERNETES_PREFIX: &str = "/registry/";
 
 pub(crate) const UNDO: Command = command(
     &["undo"],
-    "[options] <prefix>\n       mainstay undo [options] --namespace=NAME [etcd-prefix]",
+    "[options] <key>\n       mainstay undo [options] --namespace=NAME [etcd-prefix]",
     "Brings back deleted or overwritten keys, after showing what would change",
 )
-.flags(&[
+.flags(&[PREFIX,
     moment::AT,
     moment::REVISION,
     moment::BEFORE,
@@ -51,27 +54,14 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         (false, false) => Changed::Default,
     };
     let moment = moment::parse(parsed)?;
-    let prefix = match (context.args(), parsed.given("namespace")) {
-        ([prefix], _) => prefix.as_str(),
-        ([], true) => "/registry/",
-        _ => {
-            return Err(Failure::bad_args("give the prefix of the keys that you want back")
-                .with_tip("for example, 'mainstay undo app/' undoes the last deletion under app/, and 'mainstay undo \"\"' the last one anywhere"));
-        }
-    };
-    if plan::is_root(prefix) {
-        plan::check_empty(
-            context,
-            "the prefix is empty or only a slash, so this could change keys anywhere in the cluster",
-        )?;
-    }
+    let keys = selected_keys(context)?;
     let context = &super::doctor::installed::daily_connection(context).0;
     let client = runtime.block_on(context.connect())?;
     let member = context.pinned_to(&client);
     let endpoint = client.endpoint().to_owned();
     drop(client);
     let options = Options {
-        prefix: prefix.to_owned(),
+        keys,
         namespace: parsed
             .given("namespace")
             .then(|| parsed.text("namespace").to_owned()),
@@ -82,24 +72,49 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         endpoints: context.endpoints(),
     };
     let undo = undo::plan(&Host { context, runtime }, &options)?;
-    let heading = heading(&options, &undo);
+    propose(context, runtime, &options, undo).run(&member, runtime)
+}
+
+fn selected_keys(context: &Context) -> Result<Selection, Failure> {
+    let keys = match (context.args(), context.parsed.given("namespace")) {
+        ([key], false) => plan::selection(context, key)?,
+        ([etcd_prefix], true) => Selection::Prefix(etcd_prefix.clone()),
+        ([], true) => Selection::Prefix(KUBERNETES_PREFIX.to_owned()),
+        _ => {
+            return Err(Failure::bad_args("give the key that you want back").with_tip(
+                "for example, 'mainstay undo app/config' brings back one key, and \
+                 'mainstay undo app/ --prefix' undoes the last deletion under app/",
+            ));
+        }
+    };
+    match &keys {
+        Selection::Prefix(prefix) if plan::is_root(prefix) => plan::check_empty(
+            context,
+            "the prefix is empty or only a slash, so this could change keys anywhere in the cluster",
+        )?,
+        // The error would say so too, but only after a search of all backups.
+        Selection::Key(key) if key.ends_with('/') => {
+            note!("Without --prefix, {} is a single key.", shown(key.as_bytes()));
+        }
+        _ => {}
+    }
+    Ok(keys)
+}
+
+/// Adds what the user should know to the plan: where it comes from, and whose changes it undoes.
+fn propose(context: &Context, runtime: &Runtime, options: &Options, undo: Undo) -> Proposal {
+    let parsed = &context.parsed;
     let revision = undo.revision;
     let keys = undo.plan.steps.iter().map(|step| &step.wanted.key);
-    let changes = super::history::last_changes(context, runtime, &options.endpoint, keys.take(AUTHORS_MAX));
-    let mut proposal = Proposal::new(heading, undo.plan);
-    (proposal.last_changes, proposal.mask) = changes;
-    if options.is_foreign {
-        // Our history says nothing about another cluster's keys.
-        proposal.last_changes.clear();
-    } else if undo.is_from_backups
-        && !matches!(parsed.text(moment::AT.name), "" | "latest")
-        && !prefix.is_empty()
-    {
-        // Finding the authors in the backups would double the wait, at a moment when the keys matter more.
-        let [prefix, at] = [prefix, parsed.text(moment::AT.name)].map(installation::quote);
-        note!(
-            "The cluster may have forgotten who changed these keys. 'mainstay history {prefix} --prefix --since={at}' asks the backups."
-        );
+    let last = super::history::last_changes(context, runtime, &options.endpoint, keys.take(AUTHORS_MAX));
+    let mut proposal = Proposal::new(heading(options, &undo), undo.plan);
+    proposal.mask = last.mask;
+    // Our history says nothing about another cluster's keys.
+    if !options.is_foreign {
+        proposal.last_changes = last.by_key;
+        if undo.is_from_backups {
+            suggest_history(&options.keys, parsed.text(moment::AT.name));
+        }
     }
     // These two flags would mean a later state the next time.
     if let Some(flag) = [moment::AT.name, moment::BEFORE_CHANGE.name]
@@ -115,29 +130,40 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     };
     proposal.facts.insert("revision".into(), revision.into());
     proposal.facts.insert("source".into(), source.into());
-    proposal.run(&member, runtime)
+    proposal
+}
+
+/// Says how to find the authors in the backups. Doing so unasked would double the wait, when the keys matter more.
+fn suggest_history(keys: &Selection, at: &str) {
+    if matches!(at, "" | "latest") || keys.name().is_empty() {
+        return;
+    }
+    let name = installation::quote(keys.name());
+    let since = installation::quote(at);
+    let command = match keys {
+        Selection::Key(_) => format!("mainstay history {name} --since={since}"),
+        Selection::Prefix(_) => format!("mainstay history {name} --prefix --since={since}"),
+    };
+    note!("The cluster may have forgotten who changed these keys. '{command}' asks the backups.");
 }
 
 fn heading(options: &Options, undo: &Undo) -> String {
-    let place = undo::keys::place(&options.prefix);
+    let place = options.keys.place();
     let revision = undo.revision;
-    let time = undo.deleted.as_ref().and_then(|deleted| deleted.time);
-    let author = undo
-        .deleted
-        .as_ref()
-        .and_then(|deleted| deleted.author.as_deref());
-    let when = time.map_or(String::new(), |time| format!(" {}", ago(time)))
-        + &author.map_or(String::new(), |author| {
-            format!(", by {}", crate::screen::one_line(author))
-        });
-    let start = match (&options.namespace, &undo.deleted) {
+    let single = match (&options.namespace, &options.keys) {
+        (Some(name), _) => Some(format!("namespace {name}")),
+        (None, Selection::Key(key)) => Some(format!("key {}", shown(key.as_bytes()))),
+        (None, Selection::Prefix(_)) => None,
+    };
+    let when = undo.deleted.as_ref().map(circumstances).unwrap_or_default();
+    let start = match (single, &undo.deleted) {
         (None, None) => format!("Restoring the keys {place} as they were"),
         (None, Some(deleted)) => format!(
             "The last deletion {place} removed {}{when}. Restoring the state before it,",
             count(deleted.keys, "key")
         ),
-        (Some(name), None) => format!("Restoring the namespace {name} as it was"),
-        (Some(name), Some(_)) => format!("The namespace {name} was deleted{when}. Restoring it as it was"),
+        (Some(single), None) => format!("Restoring the {single} as it was"),
+        (Some(single), Some(_)) => format!("The {single} was deleted{when}. Restoring it as it was"),
     };
     let source = if undo.is_from_backups {
         ", from the backups"
@@ -145,6 +171,18 @@ fn heading(options: &Options, undo: &Undo) -> String {
         ""
     };
     format!("{start} at revision {revision}{source}.")
+}
+
+/// The end of a sentence about a deletion, such as " 3 minutes ago, by alice".
+fn circumstances(deleted: &Deleted) -> String {
+    let mut text = String::new();
+    if let Some(time) = deleted.time {
+        text += &format!(" {}", ago(time));
+    }
+    if let Some(author) = &deleted.author {
+        text += &format!(", by {}", crate::screen::one_line(author));
+    }
+    text
 }
 
 struct Host<'a> {

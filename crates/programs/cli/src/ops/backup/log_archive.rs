@@ -22,11 +22,11 @@ impl Backups<'_> {
     }
 
     /// The point in time selected by `--at`, `--revision`, `--before` or `--before-change`, if any. Fails if one of
-    /// those flags is combined with `--from`, `--rev` or `--all`.
+    /// those flags is combined with `--from` or `--all`.
     pub(super) fn moment(&self) -> Result<Option<Moment>, Failure> {
         let parsed = &self.context.parsed;
         let mut names = parsed.command.flags.iter().map(|flag| flag.name);
-        let other = names.find(|name| [FROM.name, "rev", "all"].contains(name) && parsed.given(name));
+        let other = names.find(|name| [FROM.name, "all"].contains(name) && parsed.given(name));
         match (crate::moment::parse(parsed)?, other) {
             (Some(_), Some(other)) => Err(Failure::bad_args(format!(
                 "--{other} cannot be combined with --at, --revision, --before or --before-change"

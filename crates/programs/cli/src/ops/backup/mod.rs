@@ -3,8 +3,8 @@
 //! Access to the target is blocking, so these commands run outside the async runtime and enter it only for requests to
 //! a member.
 
+mod changes;
 mod files;
-mod keys;
 mod log_archive;
 mod now;
 
@@ -12,11 +12,9 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 
 use backup::age::Identity;
-use backup::{Archive, Entry, Error, Inventory, Location, Moment, Snapshot};
+use backup::{Archive, Entry, Error, Inventory, Location, Snapshot};
 use serde_json::Value;
 use tokio::runtime::Runtime;
-use types::Revision;
-use undo::HostError;
 
 use crate::context::Context;
 use crate::context::print::Format;
@@ -25,7 +23,6 @@ use crate::progress::Progress;
 use crate::{EXIT_ERROR, Failure, json, table};
 
 pub(crate) use files::{ACCEPT_LOSS, DELETE, KEYGEN, LIST, MARK, PRUNE, SNAPSHOT, VERIFY};
-pub(crate) use keys::{FIND, GET};
 pub(crate) use now::NOW;
 
 /// The exit code when the command succeeded but the backup couldn't be verified.
@@ -66,8 +63,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
     }
     // If we take the backup target from the settings of the member installed on this machine, we use that member's
     // connection settings as well.
-    let needs_cluster = command == "now" || (command == "get" && context.parsed.is("put"));
-    let is_installed = needs_cluster && installed_settings(context).is_some();
+    let is_installed = command == "now" && installed_settings(context).is_some();
     let installed = is_installed.then(|| super::doctor::installed::connection(context).0);
     let context = installed.as_ref().unwrap_or(context);
     let open = || Backups::open(context);
@@ -81,8 +77,6 @@ pub(crate) fn run(context: &Context, runtime: &Runtime, command: &str) -> Result
         ("prune", []) => files::prune(&open()?),
         ("delete", [wanted]) => files::delete(&open()?, wanted),
         ("snapshot", [file]) => files::snapshot(&open()?, file),
-        ("get", [key] | [key, _]) => keys::get(&open()?, runtime, key),
-        ("find", [key] | [key, _]) => keys::find(&open()?, key),
         _ => Err(Failure::bad_args(format!(
             "usage: backup {command} {}",
             context.parsed.command.usage
@@ -99,74 +93,6 @@ pub(crate) struct Backups<'a> {
 }
 
 impl Backups<'_> {
-    /// Whether the target has nothing from before this time.
-    pub(crate) fn begin_after(&self, time: i64) -> bool {
-        self.inventory
-            .catalog
-            .entries
-            .iter()
-            .all(|entry| entry.id.time >= time)
-    }
-
-    /// When the history last began anew, because the cluster was restored under the same ID.
-    pub(crate) fn last_fork(&self) -> Option<i64> {
-        let gaps = self.inventory.gaps();
-        gaps.iter()
-            .rfind(|gap| gap.cause == "fork")
-            .map(|gap| gap.to.time)
-    }
-
-    /// Sentences about the periods since a time whose changes the target may lack, up to the revision `compacted`.
-    pub(crate) fn gaps_since(&self, since: i64, compacted: Option<i64>) -> Vec<String> {
-        let only_full =
-            "Full backups only have the changes that weren't compacted yet, without times or authors.";
-        let start = match self.inventory.spans().first() {
-            None => Some(format!(
-                "There is no log archive, so changes may be missing. {only_full}"
-            )),
-            Some(span) if span.from.time > since && span.from.revision.0 > 1 => Some(format!(
-                "The log archive begins at {}, so earlier changes may be missing. {only_full}",
-                span.from
-            )),
-            Some(_) => None,
-        };
-        start
-            .into_iter()
-            .chain(self.blind_spots(since, compacted))
-            .collect()
-    }
-
-    /// Like [`Backups::gaps_since`], but without the time before the oldest log file.
-    fn blind_spots(&self, since: i64, compacted: Option<i64>) -> Vec<String> {
-        let is_needed = |point: &backup::Point| compacted.is_none_or(|revision| point.revision.0 < revision);
-        let gaps =
-            (self.inventory.gaps().into_iter()).filter(|gap| gap.to.time >= since && is_needed(&gap.from));
-        let gaps = gaps.map(|gap| format!("Changes may be missing {gap}."));
-        let end = self.inventory.newest().filter(is_needed);
-        let end = end.map(|end| format!("The backups end at {end}, so later changes may be missing."));
-        self.before_recovery(since)
-            .into_iter()
-            .chain(gaps)
-            .chain(end)
-            .collect()
-    }
-
-    /// If this cluster has replaced another one since a time, says how to search the backups of that one.
-    fn before_recovery(&self, since: i64) -> Option<String> {
-        let location = &self.archive.location;
-        let first = self.inventory.catalog.entries.first();
-        if first.is_some_and(|first| first.id.time < since) {
-            return None;
-        }
-        let records = location.replacements().ok()?.leading_to(self.archive.cluster_id);
-        let mut older = location.clusters().ok()?;
-        older.retain(|id| records.iter().any(|record| record.old.0 == *id));
-        let flags = Vec::from_iter(older.iter().map(|id| format!("--cluster-id={id:016x}"))).join(" or ");
-        (!older.is_empty()).then(|| {
-            format!("This cluster comes from a recovery. For the changes before it, run this command with {flags}.")
-        })
-    }
-
     pub(crate) fn open(context: &Context) -> Result<Backups<'_>, Failure> {
         let (location, own_id) = location(context)?;
         if let Some(id) = own_id.filter(|_| !context.parsed.given(CLUSTER_ID.name)) {
@@ -244,55 +170,6 @@ impl Backups<'_> {
             note!("{warning}");
         }
         Ok(self.fetch(entry)?)
-    }
-}
-
-impl undo::Backups for Backups<'_> {
-    fn newest_revision(&self) -> Option<Revision> {
-        self.inventory.newest().map(|point| point.revision)
-    }
-
-    fn state_at(&self, moment: &Moment) -> Result<backup::Restored, HostError> {
-        let since = if let Moment::Time(time) = moment {
-            *time
-        } else {
-            i64::MIN
-        };
-        let restored = self.restore(moment);
-        if let Some(text) = restored.as_ref().err().and_then(|_| self.before_recovery(since)) {
-            note!("{text}");
-        }
-        Ok(restored?)
-    }
-
-    fn blind_spots(&self, compacted: Revision) -> Vec<String> {
-        match self.inventory.spans().is_empty() {
-            true => self.gaps_since(i64::MIN, Some(compacted.0)),
-            false => self.blind_spots(i64::MIN, Some(compacted.0)),
-        }
-    }
-
-    fn state_with(&self, revision: Revision) -> Result<Snapshot, HostError> {
-        match self.restore(&Moment::Revision(revision)) {
-            Ok(restored) => Ok(restored.snapshot),
-            Err(failure) => {
-                let Some(entry) = keys::with_revision(self, revision) else {
-                    self.before_recovery(i64::MIN).inspect(|text| note!("{text}"));
-                    return Err(failure.into());
-                };
-                Ok(self.fetch_for_use(entry)?)
-            }
-        }
-    }
-
-    fn find(
-        &self,
-        range: backup::KeyRange<'_>,
-        since: i64,
-        see: &mut dyn FnMut(i64, backup::Change),
-    ) -> Result<Vec<String>, HostError> {
-        let damage = self.with_restorer(|restorer| restorer.find(range, since, see));
-        Ok(damage.map_err(Failure::from)?)
     }
 }
 

@@ -1,52 +1,56 @@
-//! Restores the keys under a prefix.
+//! Restores a single key, or the keys under a prefix.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use console_values::{count, shown};
 
+use crate::deletions::Deletion;
 use crate::error::{Error, Searched};
-use crate::history::{Deletion, History, by_key};
+use crate::keys::Selection;
+use crate::kubernetes;
 use crate::options::{Changed, Undo};
 use crate::plan::Plan;
-use crate::rules::is_lock;
-use crate::{keys, kubernetes};
+use crate::reader::{Reader, by_key};
 
 /// Plans the way back to `revision`, or else to the state before the last deletion.
-pub(crate) fn plan(history: &mut History<'_>, revision: Option<i64>) -> Result<Undo, Error> {
-    let options = history.options;
-    let under = |revision| keys::under(options.prefix.as_bytes(), revision);
+pub(crate) fn plan(reader: &mut Reader<'_>, revision: Option<i64>) -> Result<Undo, Error> {
+    let options = reader.options;
     let overwrites = match options.changed {
         Changed::Default => revision.is_some(),
-        changed => changed == Changed::Overwrite,
+        Changed::Overwrite => true,
+        Changed::Keep => false,
     };
     let mut plan = Plan::default();
     let mut earlier = Vec::new();
     let (revision, deleted) = match revision {
         Some(revision) => (revision, None),
         None => {
-            earlier = history.deletions(&under(0))?;
-            let last = earlier.last().ok_or_else(|| no_deletion(history))?;
-            if let searched @ Searched::SinceCompaction { .. } = &history.searched {
+            earlier = reader.deletions(&options.keys.now())?;
+            let last = earlier.last().ok_or_else(|| no_deletion(reader))?;
+            if let searched @ Searched::SinceCompaction { .. } = &reader.searched {
                 plan.warnings
                     .push(format!("We found no deletion that can be undone{searched}."));
             }
-            (last.before, Some(history.describe(last)))
+            (last.before, Some(reader.describe(last)))
         }
     };
-    let past = history.read(under(revision), None)?;
+    let past = reader.read(options.keys.at(revision), None)?;
     if past.is_empty() {
-        return Err(Error::NoKeys(options.prefix.clone(), revision));
+        return Err(match &options.keys {
+            Selection::Key(key) => Error::NoKey(key.clone().into(), revision),
+            Selection::Prefix(_) => Error::NoKeys(options.keys.clone(), revision),
+        });
     }
-    let present = by_key(history.present(under(0))?);
+    let present = by_key(reader.present(options.keys.now())?);
     let known: BTreeSet<&Bytes> = past.iter().map(|kv| &kv.key).chain(present.keys()).collect();
     plan.notes.extend(advise_on_earlier(&earlier, &known));
-    let past = kubernetes::revive(history, &mut plan, past, &present)?;
-    history.add_steps(&mut plan, past, present, overwrites)?;
+    let past = kubernetes::revive(reader, &mut plan, past, &present)?;
+    reader.add_steps(&mut plan, past, present, overwrites)?;
     Ok(Undo {
         plan,
         revision,
-        is_from_backups: history.has_read_backups(),
+        is_from_backups: reader.has_read_backups(),
         deleted,
     })
 }
@@ -57,13 +61,11 @@ fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Vec<St
     let mut near = BTreeSet::new();
     let mut far = BTreeSet::new();
     let mut before = 0;
-    let mut written = 0;
+    let mut written = None;
     for deletion in deletions.iter().rev() {
         // An older state lacks the last values of the keys that were deleted later, so one command can't restore both.
-        let is_near = deletion.before >= written;
-        for (key, _) in (deletion.keys.iter())
-            .filter(|(key, lease)| *lease == 0 && !is_lock(key, 0) && !known.contains(key))
-        {
+        let is_near = written.is_none_or(|written| deletion.before >= written);
+        for key in deletion.permanent_keys().filter(|key| !known.contains(key)) {
             if is_near {
                 near.insert(key);
                 before = deletion.before;
@@ -81,21 +83,19 @@ fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Vec<St
     let far = far.first().map(|first| {
         let total = count(far.len(), "key");
         let first = shown(first);
-        format!("Older deletions removed {total}, such as {first}. To get those back, give their names as the prefix.")
+        format!("Older deletions removed {total}, such as {first}. To get those back, undo each of them by its name.")
     });
     near.into_iter().chain(far).collect()
 }
 
-/// The error for a prefix without a known deletion. The user may be looking for a value that was overwritten.
-fn no_deletion(history: &History<'_>) -> Error {
-    let prefix = &history.options.prefix;
-    let present = history
-        .present(keys::under(prefix.as_bytes(), 0))
-        .unwrap_or_default();
+/// The error for keys without a known deletion. The user may be looking for a value that was overwritten.
+fn no_deletion(reader: &Reader<'_>) -> Error {
+    let keys = &reader.options.keys;
+    let present = reader.present(keys.now()).unwrap_or_default();
     let overwritten = present.into_iter().filter(|kv| kv.version > 1);
-    Error::NoDeletionUnder {
-        prefix: prefix.clone(),
-        searched: history.searched.clone(),
+    Error::NoDeletion {
+        keys: keys.clone(),
+        searched: reader.searched.clone(),
         overwritten: overwritten
             .max_by_key(|kv| kv.mod_revision)
             .map(|kv| (kv.key, kv.mod_revision)),

@@ -44,6 +44,24 @@ pub(crate) fn tool(harness: &Harness, member: &Member, line: &str, code: i32) ->
     if code == 0 { out } else { out + &errors }
 }
 
+/// Restores the state that `flags` select from the backups into a new member, and runs `get ARGUMENTS` there.
+#[track_caller]
+pub(crate) fn get_from_backups(harness: &Harness, flags: &str, arguments: &str) -> String {
+    let copy = Member::new("backup-copy");
+    let snapshot = format!("backup snapshot copy.db {flags}");
+    tool(harness, &copy, snapshot.trim_end(), 0);
+    // The copy must not inherit the backup target from the harness.
+    let plain = Harness::find();
+    let peer = copy.peer();
+    let restore = format!(
+        "utl snapshot restore copy.db --data-dir={} --initial-cluster=default={peer} --initial-advertise-peer-urls={peer}",
+        copy.data().display()
+    );
+    tool(&plain, &copy, &restore, 0);
+    let _server = copy.start(&plain, OURS, &[]);
+    tool(&plain, &copy, &format!("ctl get {arguments}"), 0)
+}
+
 pub(crate) fn json(text: &str) -> Value {
     serde_json::from_str(text).expect("JSON")
 }
@@ -287,12 +305,12 @@ fn deleted_keys_come_back_from_encrypted_backups() {
         (false, String::new())
     );
     for line in [
-        "get z",
-        "get z --backup-key-file=other",
-        "find z",
-        "snapshot plain.db",
+        "undo z --revision=5",
+        "undo z --revision=5 --backup-key-file=other",
+        &format!("history z --since=1d --backup-target={target}"),
+        "backup snapshot plain.db",
     ] {
-        assert!(check(&format!("backup {line}"), 1).contains("is encrypted"));
+        assert!(check(line, 1).contains("is encrypted"));
     }
     check("backup verify", 4);
     check("backup verify --all --backup-key-file=key", 0);
@@ -300,17 +318,16 @@ fn deleted_keys_come_back_from_encrypted_backups() {
     check("utl snapshot restore plain.db --data-dir=restored", 0);
 
     let found = json(&check(
-        "backup find app/ --prefix --deleted --backup-key-file=key -w json",
+        "history app/ --prefix --deleted --backup-key-file=key -w json",
         0,
     ));
-    let get = format!(
-        "backup get app/ --prefix --backup-key-file=key --rev={} --put",
-        found[0]["readable_at"]
-    );
+    let deletions = found["changes"].as_array().expect("a list");
+    assert!(deletions.iter().any(|change| change["key"] == "app/a"), "{found}");
+    let undo = "undo app/ --prefix --backup-key-file=key";
     let keys = || check("ctl get a --from-key", 0).replace('\n', " ");
-    check(&get, 0);
+    check(&format!("{undo} --dry-run"), 0);
     assert_eq!(keys(), "app/b newer z 2 ");
-    check(&format!("{get} --yes"), 0);
+    check(&format!("{undo} --yes"), 0);
     assert_eq!(keys(), "app/a secret-a app/b newer z 2 ");
 
     // The current backup interval already has a backup, so the member must not take another when it restarts.
@@ -454,7 +471,7 @@ fn refused_requests_leave_no_content_in_the_log_archive() {
     check("ctl put a b --user=root:pw", 0);
     eventually("the put is archived", || (archived() == 2).then_some(()));
     assert!(bucket.objects(".log").concat().len() < 10_000);
-    assert_eq!(check("backup get a", 0), "a\nb\n");
+    assert_eq!(get_from_backups(&harness, "", "a --user=root:pw"), "a\nb\n");
 }
 
 #[test]
@@ -500,7 +517,7 @@ fn a_missing_volume_is_not_filled_in_until_it_is_marked() {
     eventually("the put is archived", || {
         (member.metric("mainstay_backup_log_revision") == 2).then_some(())
     });
-    assert_eq!(check("backup get a", 0), "a\nb\n");
+    assert_eq!(get_from_backups(&harness, "", "a"), "a\nb\n");
 }
 
 #[test]

@@ -279,7 +279,7 @@ fn status_tells_a_degraded_cluster_from_an_outage_in_80_columns() {
         Some(shell.attempt(STATUS).1).filter(|text| text.contains(", verified"))
     });
     assert!(
-        text.starts_with("Health   Healthy\n") && text.contains(" of 8.6 GB (0%)"),
+        text.starts_with("Health   Healthy\n") && text.contains(" of 8 GiB (0%)"),
         "{text}"
     );
     assert!(
@@ -336,7 +336,7 @@ fn status_shows_the_members_of_a_mixed_cluster() {
         "Healthy",
         "  etcd 3.7.",
         "  Mainstay ",
-        "of 2.1 GB",
+        "of 2 GiB",
         "not configured",
     ];
     Shell::new(&harness, &cluster.members[0]).expect("status --command-timeout=20s", 0, &texts);
@@ -495,8 +495,10 @@ fn mistakes_get_a_suggestion_or_an_example() {
         ("gte a", 1, "did you mean 'mainstay get'?"),
         ("stauts", 1, "did you mean 'mainstay status'?"),
         ("undelete a", 1, "use 'mainstay undo'"),
+        ("utl bbolt check db", 1, "'mainstay utl snapshot status FILE'"),
+        ("restore", 1, "use 'mainstay recover'"),
         ("restore", 1, "use 'mainstay undo'"),
-        ("undo a --prefix", 1, "leave out '--prefix'"),
+        ("ls a --prefix", 1, "leave out '--prefix'"),
         ("undo a --dryrun", 1, "'--dry-run'"),
         ("put a b --ttl=soon", 1, "write --ttl=30s"),
         ("put a b --ttl=0", 128, "write --ttl=30s"),
@@ -558,7 +560,7 @@ fn an_export_can_be_imported_again_and_a_malformed_file_changes_nothing() {
     shell.ok("put app/session x --ttl=1h");
     for file in ["app.json", "app.yaml"] {
         shell.expect(
-            &format!("export app/ {file}"),
+            &format!("export app/ --prefix {file}"),
             0,
             &["Exported 524 keys", "Left out 1 key with a lease"],
         );
@@ -573,7 +575,7 @@ fn an_export_can_be_imported_again_and_a_malformed_file_changes_nothing() {
     }
     assert!(
         shell
-            .ok("export app/t --format=yaml")
+            .ok("export app/t --prefix --format=yaml")
             .ends_with("value: |-\n      two\n      lines\n# End of export.\n")
     );
 
@@ -807,9 +809,9 @@ fn an_unset_variable_changes_nothing() {
     let (shell, _server, _member) = alone("unset", &[]);
     let revision = shell.put("app/a=1 other=old");
     for line in [
-        "export app/ app.yaml",
-        "export '' all.json",
-        "export typo/ none.json",
+        "export app/ --prefix app.yaml",
+        "export '' --prefix all.json",
+        "export typo/ --prefix none.json",
     ] {
         shell.ok(line);
     }
@@ -817,16 +819,16 @@ fn an_unset_variable_changes_nothing() {
     for (line, code, text) in [
         ("import app.yaml --to= --prune --yes", 128, "--allow-empty"),
         ("import app.yaml --to=/ --prune --yes", 128, "--allow-empty"),
-        ("undo / --yes", 128, "--allow-empty"),
+        ("undo / --prefix --yes", 128, "--allow-empty"),
         ("import app.yaml --to= --yes", 128, "--allow-empty"),
         ("import app.yaml --to --prune --yes", 128, "seems to be missing"),
         ("import all.json --prune --yes", 128, "--allow-empty"),
         ("import none.json --to=app/ --prune --yes", 128, "has no keys"),
         ("import - --to=app/ --prune --yes", 3, "is empty"),
         ("import all.json --endpoints= --yes", 128, "--endpoints is empty"),
-        ("export typo/ app.yaml", 1, "--allow-empty"),
+        ("export typo/ --prefix app.yaml", 1, "--allow-empty"),
         (
-            &format!("undo '' --revision={revision} --yes"),
+            &format!("undo '' --prefix --revision={revision} --yes"),
             128,
             "--allow-empty",
         ),
@@ -863,8 +865,8 @@ fn an_export_to_an_open_file_keeps_the_rest_of_that_file() {
 fn pruning_spares_the_neighbours_of_a_prefix() {
     let (shell, _server, _member) = alone("import-neighbours", &[]);
     shell.put("e/test/a=1 e/prod/old=2 e/products/a=3");
-    shell.ok("export e/test/ slash.json");
-    shell.ok("export e/test bare.json");
+    shell.ok("export e/test/ --prefix slash.json");
+    shell.ok("export e/test --prefix bare.json");
     for (line, code, text) in [
         ("slash.json --to=e/prod", 128, "separator"),
         ("slash.json --to=e/", 128, "a parent"),

@@ -179,11 +179,10 @@ fn a_dispute_outlasts_a_restart() {
     let mut cluster = restored_apart(&harness, "damage-dispute");
     (0..2).for_each(|at| cluster.spawn(at, &[]));
     cluster.wait(1);
-    let file = cluster.members[1]
-        .data()
-        .join(format!("member/disputed-{}", cluster.id(1)));
+    let file = cluster.members[1].data().join("member/doubts");
+    let line = format!("disputed-{}-by-", cluster.id(1));
     eventually("the dispute is recorded", || {
-        fs::read(&file).ok().filter(|ids| !ids.is_empty())
+        fs::read_to_string(&file).ok().filter(|text| text.contains(&line))
     });
     (0..2).for_each(|at| cluster.stop(at, Stop::Kill));
     cluster.spawn(1, &[]);
@@ -658,12 +657,20 @@ fn assert_needs_an_operator(cluster: &mut Cluster, flags: &[&str], finding: &str
 }
 
 fn wait_for_archive(cluster: &Cluster, target: &str, key: &str) {
+    let flags = format!("{target} --at=latest");
     eventually("the write is archived", || {
         let (_, text) = run(
             &cluster.harness.mainstay,
-            &["backup", "get", key, target, "--at=latest"],
+            &["backup", "verify", target, "--at=latest"],
         );
-        text.lines().any(|line| line == key).then_some(())
+        if !text
+            .lines()
+            .any(|line| line.starts_with("The state of") && line.ends_with("can be restored"))
+        {
+            return None;
+        }
+        let found = crate::backup::get_from_backups(cluster.harness, &flags, key);
+        found.lines().any(|line| line == key).then_some(())
     });
 }
 

@@ -8,9 +8,9 @@ use conformance::journal::Database;
 use conformance::{Harness, Member, Program, Stop, eventually, run};
 use serde_json::{Value, json};
 
-use crate::backup::{OURS, json};
+use crate::backup::{OURS, get_from_backups, json};
 use crate::command_line::{Shell, alone};
-use crate::undo::{next_second, with_backups};
+use crate::undo::{next_second, wait_until_archived, with_backups};
 
 /// The changes that a command lists, each as its revision, kind, key and author.
 fn changes(shell: &Shell, arguments: &str) -> Vec<String> {
@@ -85,7 +85,7 @@ fn history_shows_who_changed_what_also_after_a_crash() {
         changes(&shell, &format!("app/ --prefix --until={time}")),
         all[4..]
     );
-    shell.expect("undo app/ --dry-run", 0, &["deleted", "by 127.0.0.1"]);
+    shell.expect("undo app/ --prefix --dry-run", 0, &["deleted", "by 127.0.0.1"]);
     shell.expect("history app", 0, &["No change was found", "--prefix"]);
 
     shell.fill("many/", 2500);
@@ -117,8 +117,28 @@ fn history_goes_on_in_the_log_archive() {
     eventually("the archive has it all", || {
         (changes(&shell, "vault/a").len() == 3).then_some(())
     });
-    assert!(!(shell.ok("history vault/a") + &shell.ok("undo vault/ --dry-run")).contains("hunter"));
+    assert!(!(shell.ok("history vault/a") + &shell.ok("undo vault/ --prefix --dry-run")).contains("hunter"));
     shell.expect("undo k --dry-run", 0, &["by 127.0.0.1", "from the backups"]);
+}
+
+#[test]
+fn the_backups_alone_show_the_moment_of_a_mistake_and_the_value_before_it() {
+    let (shell, server, member) = with_backups("history-gone", "--backup-log-interval=1s");
+    wait_until_archived(&shell, shell.put("k=good k=wrong"));
+    server.stop(Stop::Kill);
+    let target = format!("--backup-target=file://{}", member.dir.join("backups").display());
+    shell.expect(
+        &format!("history k {target}"),
+        0,
+        &[
+            "revision 3",
+            "- good\n",
+            "+ wrong\n",
+            "Only the backups were searched",
+        ],
+    );
+    let old = get_from_backups(&Harness::find(), &format!("{target} --before=3"), "k");
+    assert_eq!(old, "k\ngood\n");
 }
 
 #[test]

@@ -9,7 +9,7 @@ use conformance::cluster::{Cluster, FREQUENT_SNAPSHOTS};
 use conformance::{Harness, Member, Program, Stop, eventually, run};
 use serde_json::Value;
 
-use crate::backup::{ONCE, OURS, hash, json, tool, with_target};
+use crate::backup::{ONCE, OURS, get_from_backups, hash, json, tool, with_target};
 
 const EACH_SECOND: [&str; 2] = [ONCE, "--backup-log-interval=1s"];
 
@@ -216,9 +216,10 @@ fn the_archive_has_no_gap_while_its_uploader_is_killed_under_load() {
     // so that the timeout can't expire before the next upload.
     thread::sleep(long_form().map_or(Duration::ZERO, |_| Duration::from_secs(30)));
     let revision = wait_for_archive(&cluster);
-    let at = format!("--rev={revision}");
-    let keys = |command| json(&check(&cluster, &format!("{command} get a z {at} -w json"), 0))["kvs"].take();
-    assert_eq!(keys("backup"), keys("ctl"));
+    let range = format!("a z --rev={revision} -w json");
+    let restored = get_from_backups(&harness, &format!("--revision={revision}"), &range);
+    let live = check(&cluster, &format!("ctl get {range}"), 0);
+    assert_eq!(json(&restored)["kvs"], json(&live)["kvs"]);
     assert!(gaps(&cluster).is_empty());
     // Accept backups that are merely unverified, because the background client's frequent compactions can prevent
     // verification. None may be damaged.
@@ -263,22 +264,27 @@ fn keys_that_no_backup_has_come_back_from_an_encrypted_archive() {
     }
     wait_for_archive(&cluster);
     for line in [
-        "get app/a --revision=2",
-        "find app/a",
-        "snapshot plain.db --at=latest",
+        "undo app/a --revision=2",
+        &format!("history app/a --backup-target={}", bucket.url()),
+        "backup snapshot plain.db --at=latest",
     ] {
-        assert!(check(&cluster, &format!("backup {line}"), 1).contains("is encrypted"));
+        assert!(check(&cluster, line, 1).contains("is encrypted"));
     }
     assert!(check(&cluster, "backup verify", 4).contains("checksums are right"));
     assert!(check(&cluster, &format!("backup verify {key}"), 0).contains("replayed"));
     let found = json(&check(
         &cluster,
-        &format!("backup find app/ --prefix --deleted --since=1h {key} -w json"),
+        &format!("history app/ --prefix --deleted --since=1h {key} -w json"),
         0,
     ));
-    let get = |flags: &str| check(&cluster, &format!("backup get app/ --prefix {key} {flags}"), 0);
-    assert_eq!(get("--before-change=apq"), "app/a\n1\napp/b\n1\n");
-    get(&format!("--before={} --put --yes", found[0]["revision"]));
+    let old = get_from_backups(&harness, &format!("{key} --before-change=apq"), "app/ --prefix");
+    assert_eq!(old, "app/a\n1\napp/b\n1\n");
+    let deletion = &found["changes"][0]["revision"];
+    check(
+        &cluster,
+        &format!("undo app/ --prefix {key} --before={deletion} --deleted-only --yes"),
+        0,
+    );
     assert_eq!(check(&cluster, "ctl get a --from-key", 0), "app/a\n1\napp/b\n2\n");
 
     // Without its encryption setting, the member must refuse to upload both backups and log files.
@@ -427,14 +433,14 @@ fn a_stalled_target_delays_no_write_and_loses_no_second() {
     };
     let times: Vec<String> = rounds(2).map(write).collect();
     assert!(metric(&cluster.members[0], "log_lag_seconds") > 0);
-    let last = format!("backup get a --at={}", times.last().expect("a time"));
+    let last = format!("backup snapshot early.db --at={}", times.last().expect("a time"));
     assert!(check(&cluster, &last, 1).contains("the target ends at"));
     bucket.fail(None);
     cluster.put(0, "end");
     wait_for_archive(&cluster);
     for (round, time) in times.iter().enumerate() {
         assert_eq!(
-            check(&cluster, &format!("backup get a --at={time}"), 0),
+            get_from_backups(&harness, &format!("--at={time}"), "a"),
             format!("a\n{round}\n")
         );
     }
@@ -482,11 +488,11 @@ fn a_cluster_that_goes_back_to_old_files_begins_another_chain() {
     });
     assert_eq!(gaps(&cluster), ["fork"; 2]);
     for (value, time, _) in times {
-        let get = format!(
-            "backup get a --print-value-only --at={}",
-            time.as_str().expect("a time")
+        let at = format!("--at={}", time.as_str().expect("a time"));
+        assert_eq!(
+            get_from_backups(&harness, &at, "a --print-value-only").trim(),
+            value
         );
-        assert_eq!(check(&cluster, &get, 0).trim(), value);
     }
 }
 
@@ -561,6 +567,6 @@ fn a_member_that_stops_uploads_its_last_changes_or_warns() {
     };
     // Allow a few attempts, because on an overloaded machine the final upload can outlast the shutdown timeout.
     assert!((0..5).any(|_| !stop_warns("1", None)));
-    assert_eq!(tool(&harness, &member, "backup get a", 0), "a\n1\n");
+    assert_eq!(get_from_backups(&harness, "", "a"), "a\n1\n");
     assert!(stop_warns("2", Some(("PUT", ".log", Fault::Stall))));
 }

@@ -5,9 +5,9 @@ use std::thread;
 
 use conformance::bucket::Bucket;
 use conformance::cluster::Cluster;
-use conformance::{Harness, Member, Stop, eventually, run};
+use conformance::{Harness, Stop, eventually, run};
 
-use crate::backup::{json, tool, with_target};
+use crate::backup::{get_from_backups, json, tool, with_target};
 use crate::log_archive::{gaps, wait_for_archive};
 
 fn version_1_2_0(bucket: &Bucket) -> Harness {
@@ -50,13 +50,8 @@ fn a_rolling_upgrade_from_1_2_0_and_back_loses_no_write() {
             .last()
             .map_or(0, |(_, revision)| *revision)
     };
-    let expect_all = |harness: &Harness, member: &Member, flags: &str, up_to: u64| {
-        let restored = tool(
-            harness,
-            member,
-            &format!("ctl backup get key- --prefix{flags}"),
-            0,
-        );
+    let expect_all = |harness: &Harness, flags: &str, up_to: u64| {
+        let restored = get_from_backups(harness, flags, "key- --prefix");
         let acknowledged = acknowledged.lock().expect("a lock");
         let expected = Vec::from_iter(acknowledged.iter().filter(|(_, revision)| *revision <= up_to));
         assert!(expected.len() > 20, "{expected:?}");
@@ -106,12 +101,11 @@ fn a_rolling_upgrade_from_1_2_0_and_back_loses_no_write() {
     (0..3).for_each(|at| cluster.stop(at, Stop::Kill));
     cluster.harness = &new;
     let member = &cluster.members[0];
-    expect_all(&old, member, "", u64::MAX);
-    expect_all(&new, member, "", u64::MAX);
+    expect_all(&old, "", u64::MAX);
+    expect_all(&new, "", u64::MAX);
     expect_all(
         &new,
-        member,
-        &format!(" --revision={upgraded_revision}"),
+        &format!("--revision={upgraded_revision}"),
         upgraded_revision,
     );
     assert_eq!(gaps(&cluster), [""; 0]);

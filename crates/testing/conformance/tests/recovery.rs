@@ -429,10 +429,12 @@ fn an_encrypted_target_continues_a_survivor_replaces_all_members_and_goes_back_i
             format!("--cluster-id={}", cluster_id(&state)),
             format!("--revision={}", revision(&state)),
         );
+        let scratch = tempfile::tempdir().expect("a directory");
+        let file = scratch.path().join("archived.db").display().to_string();
         eventually("the target has the key", || {
             run(
                 &harness.mainstay,
-                &["backup", "get", key, &target, &identity, &id, &wanted],
+                &["backup", "snapshot", &file, &target, &identity, &id, &wanted],
             )
             .0
             .then_some(())
@@ -503,11 +505,16 @@ fn a_moment_among_unarchived_changes_is_refused() {
         cluster.put(0, "a");
         assert!(backup(&["now"]));
     }
-    let get = ["get", "a", "--before-change=a", "--put"];
+    // The backups alone would lead `undo` to an older change than the last one.
+    let undone_to = || {
+        let line = format!("undo a --before-change=a --dry-run -w json {target}");
+        let plan = crate::backup::tool(&harness, &cluster.members[0], &line, 0);
+        crate::backup::json(&plan)["revision"].take()
+    };
     cluster.put(0, "b");
-    assert!(backup(&get));
+    assert_eq!(undone_to(), 2);
     cluster.ctl(0, &["del", "a"]);
-    assert!(!backup(&get));
+    assert_eq!(undone_to(), 4);
     kill(&mut cluster, &[0]);
     refuses(
         &cluster,
@@ -953,8 +960,12 @@ fn a_survivor_behind_an_emptied_cluster_stops_and_wins_over_that_clusters_backup
     outrun_m0(&mut cluster);
     wait_for("(revision 21)");
     cluster.spawn(0, &[]);
-    let marker = cluster.members[0].data().join("member/other-history");
-    eventually("the survivor stops", || marker.exists().then_some(()));
+    let doubts = cluster.members[0].data().join("member/doubts");
+    eventually("the survivor stops", || {
+        fs::read_to_string(&doubts)
+            .ok()
+            .filter(|text| text.contains("other-history"))
+    });
     kill(&mut cluster, &[0]);
     recover_old_key(cluster);
 }
@@ -983,11 +994,14 @@ fn a_cluster_of_one_stays_down_once_it_has_met_another_history() {
     let mut cluster = Cluster::own(&harness, "outcast", 1);
     cluster.start_all();
     cluster.stop(0, Stop::Term);
-    let marker = cluster.members[0].data().join("member/other-history");
-    fs::write(&marker, "").expect("a file");
-    does_not_start(&mut cluster, 0, OURS, "mainstay recover --dry-run");
-    refuses(&cluster, 0, "", &format!("delete the file {}", marker.display()));
-    fs::remove_file(marker).expect("removed");
+    // The second file is that of version 1.2.
+    for (name, content) in [("doubts", "other-history\n"), ("other-history", "")] {
+        let file = cluster.members[0].data().join("member").join(name);
+        fs::write(&file, content).expect("a file");
+        does_not_start(&mut cluster, 0, OURS, "mainstay recover --dry-run");
+        refuses(&cluster, 0, "", &format!("delete the file {}", file.display()));
+        fs::remove_file(file).expect("removed");
+    }
     start(&mut cluster, 0);
 }
 

@@ -1,4 +1,4 @@
-//! Tests `mainstay undo` for a prefix.
+//! Tests `mainstay undo` for a key or a prefix.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -27,14 +27,14 @@ fn undo_works_on_etcd() {
 
 fn undo_from_the_history(shell: &Shell) {
     shell.put("app/a=1 app/b=2 app/old=3 apple=4");
-    shell.expect("undo app/", 1, &["found no deletion under app/"]);
+    shell.expect("undo app/ --prefix", 1, &["found no deletion under app/"]);
     shell.fill("app/many/", 1200);
     shell.ok("del app/old");
     shell.ok("del app/ --prefix");
     shell.ok("del apple");
     shell.put("app/b=newer app/c=new");
     shell.expect(
-        "undo app/",
+        "undo app/ --prefix",
         1,
         &[
             "removed 1202 keys",
@@ -43,17 +43,17 @@ fn undo_from_the_history(shell: &Shell) {
             "--yes",
         ],
     );
-    shell.in_terminal("undo app/").asks().finish("n", 1);
+    shell.in_terminal("undo app/ --prefix").asks().finish("n", 1);
     assert_eq!(shell.pairs("app"), "app/b=newer app/c=new");
-    shell.in_terminal("undo app/").asks().finish("y", 0);
+    shell.in_terminal("undo app/ --prefix").asks().finish("y", 0);
     assert_eq!(shell.ok("get app/many/ --prefix").lines().count(), 2400);
     // Repeating the command doesn't go further back.
     shell.expect(
-        "undo app/ --yes",
+        "undo app/ --prefix --yes",
         0,
         &["nothing to change: 1 skipped, 1201 unchanged"],
     );
-    shell.expect("undo app/ --overwrite --yes", 0, &["1 overwritten"]);
+    shell.expect("undo app/ --prefix --overwrite --yes", 0, &["1 overwritten"]);
     shell.ok("del app/many/ --prefix");
     assert_eq!(shell.pairs("app"), "app/a=1 app/b=2 app/c=new");
 
@@ -66,18 +66,18 @@ fn undo_from_the_history(shell: &Shell) {
     shell.expect("undo app/a --before-change=app/a --yes", 0, &["1 overwritten"]);
     assert_eq!(shell.pairs("app/a"), "app/a=1");
     shell.expect(
-        "undo app/ --revision=999999",
+        "undo app/ --prefix --revision=999999",
         1,
         &["hasn't reached revision 999999"],
     );
     shell.ok(&format!("compaction {revision}"));
     shell.expect(
-        "undo app/",
+        "undo app/ --prefix",
         1,
         &["since the compaction at revision", "no backups"],
     );
     shell.expect(
-        "undo app/ --revision=3",
+        "undo app/ --prefix --revision=3",
         128,
         &["revision 3 is not in the cluster's history"],
     );
@@ -92,7 +92,7 @@ fn a_key_that_changes_after_the_preview_is_left_alone() {
     shell.ok("del app/ --prefix");
     shell.put("app/b=wrong");
     let terminal = shell
-        .in_terminal(&format!("undo app/ --revision={revision}"))
+        .in_terminal(&format!("undo app/ --prefix --revision={revision}"))
         .asks();
     shell.put("app/a=theirs app/b=theirs");
     shell.ok(&format!("lease revoke {}", lease.as_str().expect("a lease")));
@@ -112,7 +112,7 @@ fn nothing_is_written_if_the_address_leads_to_another_cluster_after_the_preview(
     let (shell, server, member) = alone("undo-tunnel", &[]);
     shell.put("app/a=1");
     shell.ok("del app/a");
-    let terminal = shell.in_terminal("undo app/").asks();
+    let terminal = shell.in_terminal("undo app/ --prefix").asks();
     server.stop(Stop::Kill);
     std::fs::remove_dir_all(member.data()).expect("removed");
     let _other = member.start(&Harness::find(), OURS, &["--initial-cluster-token=other"]);
@@ -150,7 +150,7 @@ fn locks_and_keys_of_ended_leases_are_skipped_and_do_not_hide_a_deletion() {
         "skipped: its lease has ended",
         "skipped: it belongs to a lock",
     ];
-    shell.expect("undo app/ --yes", 0, &reasons);
+    shell.expect("undo app/ --prefix --yes", 0, &reasons);
     assert_eq!(shell.pairs("app/"), "app/alive=x app/plain=x");
     shell.ok(&format!("lease revoke {alive}"));
     assert_eq!(shell.pairs("app/"), "app/plain=x");
@@ -163,11 +163,11 @@ fn a_key_stays_with_its_new_holder_but_loses_a_lease_that_it_never_had() {
     let revision = shell.put("app/plain=x");
     shell.ok("put app/lock B --ttl=1h");
     shell.ok("put app/plain x --ttl=1h");
-    let line = format!("undo app/ --revision={revision} --yes");
+    let line = format!("undo app/ --prefix --revision={revision} --yes");
     shell.expect(&format!("{line} --deleted-only"), 0, &["its lease has changed"]);
     shell.expect(&line, 0, &["another lease holds it", "no longer expires"]);
     assert_eq!(shell.pairs("app/"), "app/lock=B app/plain=x");
-    assert!(shell.ok("export app/").contains("app/plain"));
+    assert!(shell.ok("export app/ --prefix").contains("app/plain"));
 }
 
 #[test]
@@ -182,18 +182,22 @@ fn neither_undo_nor_import_rewinds_a_kubernetes_election() {
         shell.put(&pairs.join(" ").replace("WHO", leader))
     };
     let revision = elect("A");
-    shell.ok("export /r old.json");
+    shell.ok("export /r --prefix old.json");
     elect("B");
     shell.put("/registry/leases/a/new=B /registry/plain=x");
     shell.ok("del /registry/plain");
     shell.expect(
-        &format!("undo /r --revision={revision}"),
+        &format!("undo /r --prefix --revision={revision}"),
         0,
         &["nothing to change: 3 skipped"],
     );
     shell.expect("import old.json --prune", 0, &["nothing to change: 4 skipped"]);
     shell.ok("del /registry/leases/a/new");
-    shell.expect("undo /r --yes", 0, &["+ /registry/plain", "1 created, 1 skipped"]);
+    shell.expect(
+        "undo /r --prefix --yes",
+        0,
+        &["+ /registry/plain", "1 created, 1 skipped"],
+    );
     shell.ok("del /registry/leases/a/encrypted");
     shell.expect("import old.json", 0, &["nothing to change: 3 skipped"]);
 }
@@ -209,7 +213,7 @@ fn the_limits_of_a_member_hold_up_no_other_key() {
     shell.put(&format!("app/a=1 app/big={} app/z=1", "x".repeat(size)));
     shell.ok("del app/ --prefix");
     shell.expect(
-        "undo app/ --yes",
+        "undo app/ --prefix --yes",
         1,
         &["app/big  skipped: it is too large", "2 created"],
     );
@@ -232,7 +236,7 @@ fn the_limits_of_a_member_hold_up_no_other_key() {
 }
 
 #[test]
-fn backup_get_puts_back_missing_keys_but_no_lock() {
+fn a_backup_gives_back_missing_keys_but_no_lock() {
     let (shell, _server, _member) = with_backups("undo-put", "--backup-log-interval=0");
     let granted = shell.ok("lease grant 3600");
     let lease = granted.split(' ').nth(1).expect("an ID").trim_start_matches('0');
@@ -241,13 +245,47 @@ fn backup_get_puts_back_missing_keys_but_no_lock() {
     shell.ok("backup now");
     shell.ok("del app/ --prefix");
     shell.put("app/b=newer");
-    let rows = json(&shell.ok("backup get app/ --prefix --put --yes -w json"));
-    assert_eq!(
-        [0, 1, 2].map(|row| &rows[row]["result"]),
-        ["created", "exists", "skipped"]
+    shell.expect(
+        "undo app/ --prefix --at=latest --deleted-only --yes",
+        0,
+        &[
+            "from the backups",
+            "it has a newer value",
+            "it belongs to a lock",
+            "1 created, 2 skipped",
+        ],
     );
     assert_eq!(shell.pairs("app/"), "app/a=1 app/b=newer");
-    shell.expect("backup get / --prefix --put --yes", 128, &["--allow-empty"]);
+}
+
+#[test]
+fn an_argument_is_one_key_without_the_prefix_flag() {
+    let (shell, _server, _member) = alone("undo-one-key", &[]);
+    let revision = shell.put("user/1=a user/10=b");
+    assert!(!shell.ok("export user/1").contains("user/10"));
+    shell.expect("export user/", 1, &["there is no key user/", "add --prefix"]);
+    shell.ok("del user/ --prefix");
+    shell.expect("undo user --yes", 1, &["no deletion of user", "add --prefix"]);
+    shell.expect(
+        &format!("undo user --revision={revision} --yes"),
+        1,
+        &["there was no key user", "add --prefix"],
+    );
+    shell.expect("undo '' --yes", 128, &["the key is empty"]);
+    shell.expect("undo user/1 --yes", 0, &["The key user/1 was deleted"]);
+    assert_eq!(shell.pairs("user/"), "user/1=a");
+
+    shell.put("user/1=wrong user/10=new");
+    shell.ok(&format!("undo user/1 --revision={revision} --yes"));
+    assert_eq!(shell.pairs("user/"), "user/1=a user/10=new");
+}
+
+/// Waits until the backups can restore a revision.
+pub(crate) fn wait_until_archived(shell: &Shell, revision: i64) {
+    let line = format!("backup verify --revision={revision}");
+    eventually("the archive is current", || {
+        (shell.attempt(&line).0 == Some(0)).then_some(())
+    });
 }
 
 /// Waits for the next second to begin, and returns it as `--at` takes it.
@@ -274,7 +312,7 @@ fn a_member_knows_the_revision_at_a_time_also_after_a_restart() {
     let time = next_second();
     shell.put("app/a=wrong");
     shell.ok("del app/b");
-    let result = json(&shell.ok(&format!("undo app/ --at={time} --yes -w json")));
+    let result = json(&shell.ok(&format!("undo app/ --prefix --at={time} --yes -w json")));
     assert_eq!(
         (&result["revision"], &result["changed"], &result["source"]),
         (&3.into(), &2.into(), &"history".into())
@@ -282,10 +320,10 @@ fn a_member_knows_the_revision_at_a_time_also_after_a_restart() {
     assert_eq!(shell.pairs("app/"), "app/a=1 app/b=2");
     server.stop(Stop::Term);
     let _server = member.start(&Harness::find(), OURS, &[]);
-    shell.expect(&format!("undo app/ --at={time}"), 0, &["at revision 3"]);
+    shell.expect(&format!("undo app/ --prefix --at={time}"), 0, &["at revision 3"]);
     std::fs::remove_dir_all(member.data().join("member/authors")).expect("removed");
     shell.expect(
-        &format!("undo app/ --at={time}"),
+        &format!("undo app/ --prefix --at={time}"),
         128,
         &["no member knows the revision at that time"],
     );
@@ -347,17 +385,15 @@ fn undo_falls_back_on_the_log_archive_after_a_compaction() {
     shell.ok("del app/ --prefix");
     shell.ok("lock app/lock -- true");
     let revision = shell.put("other=x");
-    eventually("the archive is current", || {
-        shell.ok("backup find other").contains("put").then_some(())
-    });
-    shell.expect(
-        "backup find app/ --prefix --deleted",
-        0,
-        &["app/a ... app/b (2 keys)"],
-    );
+    wait_until_archived(&shell, revision);
     shell.ok(&format!("compaction {revision}"));
     shell.expect(
-        "undo app/ --yes",
+        "history app/ --prefix --deleted",
+        0,
+        &["deleted app/a", "deleted app/b"],
+    );
+    shell.expect(
+        "undo app/ --prefix --yes",
         0,
         &["removed 2 keys", "from the backups", "2 created"],
     );
@@ -381,7 +417,11 @@ fn undo_finds_a_deletion_that_came_after_the_last_backup() {
     shell.ok("backup now");
     shell.ok("del app/a");
     shell.ok(&format!("compaction {}", shell.put("other=x")));
-    shell.expect("undo app/ --yes", 0, &["after the last backup", "1 created"]);
+    shell.expect(
+        "undo app/ --prefix --yes",
+        0,
+        &["after the last backup", "1 created"],
+    );
     assert_eq!(shell.pairs("app/"), "app/a=1");
 
     // The backups of another cluster are only used on request.
@@ -389,13 +429,13 @@ fn undo_finds_a_deletion_that_came_after_the_last_backup() {
     let target = format!("--backup-target=file://{}", shell.dir.join("backups").display());
     stranger.ok(&format!("compaction {}", stranger.put("a=1 a=2 a=3")));
     stranger.expect(
-        &format!("undo app/ --yes {target}"),
+        &format!("undo app/ --prefix --yes {target}"),
         1,
         &["no backups of this cluster"],
     );
     let id = json(&shell.ok("get a -w json"))["header"]["cluster_id"].take();
     stranger.ok(&format!(
-        "undo app/ --at=latest --yes {target} --cluster-id={}",
+        "undo app/ --prefix --at=latest --yes {target} --cluster-id={}",
         id.as_str().expect("an ID")
     ));
     assert_eq!(stranger.pairs("app/"), "app/a=1");
@@ -418,14 +458,22 @@ fn a_user_can_undo_within_their_own_prefix() {
     ] {
         shell.ok(line);
     }
-    shell.expect("undo other/ --yes --user=app:secret", 1, &["permission denied"]);
-    shell.expect(&format!("undo app/ --at={time}"), 1, &["log in with --user"]);
     shell.expect(
-        &format!("undo app/ --at={time} --dry-run --user=app:secret"),
+        "undo other/ --prefix --yes --user=app:secret",
+        1,
+        &["permission denied"],
+    );
+    shell.expect(
+        &format!("undo app/ --prefix --at={time}"),
+        1,
+        &["log in with --user"],
+    );
+    shell.expect(
+        &format!("undo app/ --prefix --at={time} --dry-run --user=app:secret"),
         0,
         &["1 to create"],
     );
-    shell.expect("undo app/ --yes --user=app:secret", 0, &["1 created"]);
+    shell.expect("undo app/ --prefix --yes --user=app:secret", 0, &["1 created"]);
 
     // The user may write both keys, but not read the range between them.
     for key in ["y", "z"] {
@@ -440,7 +488,7 @@ fn a_user_can_undo_within_their_own_prefix() {
     shell.ok("put a 1 --user=root:secret");
     shell.ok("del a b --user=root:secret");
     shell.expect(
-        "undo a --yes --user=app:secret",
+        "undo a --prefix --yes --user=app:secret",
         1,
         &["a  skipped: you may not", "1 created, 1 skipped"],
     );
@@ -455,7 +503,7 @@ fn the_advice_for_keys_that_were_deleted_one_by_one_restores_them_all() {
     for key in ["a", "b", "c"] {
         shell.ok(&format!("del app/{key}"));
     }
-    let preview = shell.ok("undo app/ --dry-run");
+    let preview = shell.ok("undo app/ --prefix --dry-run");
     assert!(
         preview.contains("Older deletions removed 1 key, such as app/old"),
         "{preview}"
@@ -465,7 +513,7 @@ fn the_advice_for_keys_that_were_deleted_one_by_one_restores_them_all() {
         .nth(1)
         .and_then(|rest| rest.split('.').next())
         .expect("advice");
-    shell.ok(&format!("undo app/ --yes {flags}"));
+    shell.ok(&format!("undo app/ --prefix --yes {flags}"));
     assert_eq!(shell.pairs("app/"), "app/a=1 app/b=2 app/c=3");
 }
 
@@ -476,9 +524,9 @@ fn a_kubernetes_object_comes_back_without_its_deletion_timestamp() {
     shell.put(claim);
     let marked = shell.put(&claim.replace("name", "deletionTimestamp"));
     shell.ok("del /registry/ --prefix");
-    shell.ok("undo /registry/ --yes");
+    shell.ok("undo /registry/ --prefix --yes");
     shell.expect(
-        &format!("undo /registry/ --revision={marked} --yes"),
+        &format!("undo /registry/ --prefix --revision={marked} --yes"),
         0,
         &["1 unchanged"],
     );
@@ -500,7 +548,7 @@ fn backups_of_a_history_that_a_restore_has_abandoned_are_refused() {
     shell.ok("del app/a");
     shell.ok(&format!("compaction {}", shell.put("other=1 other=2")));
     shell.expect(
-        &format!("undo app/ --yes {target}"),
+        &format!("undo app/ --prefix --yes {target}"),
         1,
         &["don't match the cluster's data"],
     );

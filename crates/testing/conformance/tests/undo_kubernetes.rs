@@ -82,9 +82,7 @@ fn restore(encrypted: &str, compacts: bool, expected: &[&str]) {
     api.write("POST", &format!("{BANK}/services"), &service());
     if compacts {
         let revision = shell.put("marker=x");
-        eventually("the archive is current", || {
-            shell.ok("backup find marker").contains("put").then_some(())
-        });
+        crate::undo::wait_until_archived(&shell, revision);
         shell.ok(&format!("compaction {revision}"));
     }
 

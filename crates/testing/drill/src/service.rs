@@ -82,21 +82,33 @@ pub fn stopped_backups(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
         return Ok(BTreeSet::new());
     };
     count("backups after a step", "due");
-    let line = format!(
-        "mainstay backup get latest/{} --at=latest --backup-target=file://{} --cluster-id={:x}",
-        ack.machine,
-        target().display(),
-        ack.cluster_id
-    );
-    let is_missing = |world: &World| {
-        let (_, output) = world.run(healthy[0], &line);
-        let mut values = output.lines().filter_map(|line| line.parse::<u64>().ok());
-        (!values.any(|latest| latest >= ack.number)).then_some(())
-    };
+    let is_missing = |world: &World| (!can_be_restored(world, healthy[0], &ack)).then_some(());
     match outlasts_patience(world, is_missing) {
         Some(()) => Err(format!("no new write has reached the target for {PATIENCE} s")),
         None => Ok(BTreeSet::new()),
     }
+}
+
+/// Restores the target's newest state on the machine `at`, and looks in it for the write `wanted`, or for a later one that
+/// took the same way.
+fn can_be_restored(world: &World, at: usize, wanted: &Ack) -> bool {
+    let mut patterns = String::new();
+    for ack in world.client.acks() {
+        if ack.machine == wanted.machine && ack.cluster_id == wanted.cluster_id && ack.number >= wanted.number
+        {
+            patterns += &format!(" -e '<drill {}>'", ack.number);
+        }
+    }
+    let restore = format!(
+        "mainstay backup snapshot $dir/db --at=latest --backup-target=file://{} --cluster-id={:x}",
+        target().display(),
+        wanted.cluster_id
+    );
+    // In the home directory, a leftover snapshot would count as a surviving copy of the writes.
+    let line =
+        format!("dir=$(mktemp -d) && trap 'rm -r $dir' EXIT && {restore} && grep -aqF{patterns} $dir/db");
+    let (is_found, _) = world.run(at, &line);
+    is_found
 }
 
 fn outlasts_patience<T>(world: &mut World, problem: impl Fn(&World) -> Option<T>) -> Option<T> {

@@ -43,12 +43,12 @@ impl Fullness {
 
     /// Whether history has to go. A NOSPACE alarm only clears if we free more than usual.
     pub fn must_compact(self, has_alarm: bool) -> bool {
-        self.used
-            >= self.percent(if has_alarm {
-                STOP_GROWTH_PERCENT
-            } else {
-                COMPACT_PERCENT
-            })
+        let threshold = if has_alarm {
+            STOP_GROWTH_PERCENT
+        } else {
+            COMPACT_PERCENT
+        };
+        self.used >= self.percent(threshold)
     }
 
     /// Whether large resources may no longer grow.

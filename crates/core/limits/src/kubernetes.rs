@@ -25,7 +25,8 @@ pub(crate) fn is_node_lease(key: &[u8]) -> bool {
 
 /// The prefix that a key shares with all objects of its resource.
 pub(crate) fn prefix_of(key: &[u8]) -> Option<&[u8]> {
-    Some(&key[..resource(&key[..key.len().min(PREFIX_BYTES_MAX)])?.end])
+    let beginning = &key[..key.len().min(PREFIX_BYTES_MAX)];
+    Some(&key[..resource(beginning)?.end])
 }
 
 /// The prefixes of the resources that have objects.
@@ -37,8 +38,14 @@ pub(crate) fn prefixes(reader: &mvcc::Reader<'_>) -> Vec<Vec<u8>> {
         for _ in 0..LOOKUPS_MAX {
             let Some(start) = from.take() else { break };
             reader.visit(&start, &end, reader.revision(), |key, _| {
-                prefixes.extend(prefix_of(key).map(<[u8]>::to_vec));
-                from = prefix_of(key).map_or_else(|| Some([key, &[0]].concat()), mvcc::after_prefix);
+                // Skip the rest of the resource, or only this key if it belongs to none.
+                from = match prefix_of(key) {
+                    Some(prefix) => {
+                        prefixes.push(prefix.to_vec());
+                        mvcc::after_prefix(prefix)
+                    }
+                    None => Some([key, &[0]].concat()),
+                };
                 false
             });
         }

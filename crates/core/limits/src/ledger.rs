@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use api::clock::Instant;
 use api::error::{Code, Status};
 use bytes::Bytes;
-use gocompat::human_bytes;
+use gocompat::format_size;
 use mutex::lock;
 use mvcc::{Reader, Size, View, ViewSource};
 use smallvec::SmallVec;
@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 use crate::guard::Fullness;
 use crate::kubernetes;
 use crate::report::{Mode, Row, merge};
-use crate::rules::{Rule, Rules};
+use crate::rules::{Rule, Rules, UNLIMITED};
 use crate::write::{Put, SMALL_GROWTH_BYTES, Write, larger_branch};
 
 /// Small updates through one member may add this percentage to a full prefix, or [`CLEANUP_BYTES_MIN`] if that is more.
@@ -24,6 +24,8 @@ const CLEANUP_PERCENT: u64 = 10;
 const CLEANUP_BYTES_MIN: u64 = 4 << 10;
 /// Idle accounts are forgotten whenever new ones have taken this much memory, since clients choose the tenants' names.
 const ACCOUNTS_BYTES_MAX: usize = 16 << 20;
+/// The memory that an account takes besides its prefix. The nodes of a B-tree may be half empty.
+const ACCOUNT_BYTES: usize = 2 * size_of::<Account>();
 /// How many tenants a report looks at, and how many of them it keeps for each pattern.
 const TENANTS_MAX: usize = 20_000;
 const TENANT_ROWS_MAX: usize = 20;
@@ -85,7 +87,7 @@ struct Ledger {
     accounts: Vec<BTreeMap<Vec<u8>, Account>>,
     new_accounts_bytes: usize,
     /// The refusals of the quota guard, by the prefix of their resource.
-    resources: BTreeMap<Vec<u8>, Refusals>,
+    resources: RefusalsByPrefix,
 }
 
 #[derive(Default)]
@@ -101,8 +103,17 @@ struct Account {
 #[derive(Clone, Default)]
 struct Refusals {
     count: u64,
-    last: Option<Box<(Instant, Bytes, Option<IpAddr>)>>,
+    last: Option<Box<Refusal>>,
 }
+
+#[derive(Clone)]
+struct Refusal {
+    at: Instant,
+    user: Bytes,
+    address: Option<IpAddr>,
+}
+
+type RefusalsByPrefix = BTreeMap<Vec<u8>, Refusals>;
 
 impl Limits {
     /// Whether there is any limit.
@@ -118,22 +129,13 @@ impl Limits {
     /// Replaces the operator's limits, and forgets what we know about those that have changed.
     pub fn set_rules(&self, rules: Rules) {
         let ledger = &mut *lock(&self.ledger);
-        let id = |rule: &Rule| {
-            (
-                rule.head.clone(),
-                rule.tail.clone(),
-                rule.max.keys,
-                rule.max.bytes,
-                rule.only_warns,
-            )
-        };
-        let mut old = BTreeMap::from_iter(ledger.rules.sorted.iter().map(id).zip(ledger.accounts.drain(..)));
-        ledger.accounts = Vec::from_iter(
-            rules
-                .sorted
-                .iter()
-                .map(|rule| old.remove(&id(rule)).unwrap_or_default()),
-        );
+        let old_rules = ledger.rules.clone();
+        let old_meanings = old_rules.sorted.iter().map(Rule::meaning);
+        let mut old_accounts: BTreeMap<_, _> = old_meanings.zip(ledger.accounts.drain(..)).collect();
+        for rule in &rules.sorted {
+            let kept = old_accounts.remove(&rule.meaning());
+            ledger.accounts.push(kept.unwrap_or_default());
+        }
         self.has_rules.store(!rules.sorted.is_empty(), Ordering::Relaxed);
         ledger.rules = Arc::new(rules);
     }
@@ -244,113 +246,72 @@ impl Limits {
     /// The use of every limit, with the most interesting tenants of each pattern. Also returns how many prefixes it has
     /// measured, each of which takes a few microseconds.
     pub fn report(&self, view: &View, now: Instant) -> (Vec<Row>, usize) {
-        let (rules, mut refused, mut resources) = {
-            let ledger = lock(&self.ledger);
-            // If a pattern has more tenants than we can look at, we still want those that we know to be in trouble.
-            let refused = |(rule, accounts): (&Rule, &BTreeMap<Vec<u8>, Account>)| {
-                let is_large = |used: Size| used.keys > rule.max.keys / 2 || used.bytes > rule.max.bytes / 2;
-                let refused = accounts
-                    .iter()
-                    .filter(|(_, account)| account.refusals.count > 0 || is_large(account.seen))
-                    .take(TENANTS_MAX);
-                BTreeMap::from_iter(
-                    refused.map(|(prefix, account)| (prefix.clone(), account.refusals.clone())),
-                )
-            };
-            (
-                ledger.rules.clone(),
-                Vec::from_iter(ledger.rules.sorted.iter().zip(&ledger.accounts).map(refused)),
-                ledger.resources.clone(),
-            )
+        // Writes need the ledger, so we copy from it instead of holding its lock while we measure.
+        let ledger = lock(&self.ledger);
+        let rules = ledger.rules.clone();
+        let troubled: Vec<_> = (0..rules.sorted.len())
+            .map(|position| ledger.troubled_prefixes(position))
+            .collect();
+        let resources = ledger.resources.clone();
+        drop(ledger);
+
+        let mut reporter = Reporter {
+            reader: view.reader(),
+            now,
+            measured: 0,
         };
-        let reader = view.reader();
+        let patterns = rules.sorted.iter().filter(|rule| rule.is_pattern()).count();
+        let lookups_max = TENANTS_MAX.div_ceil(patterns.max(1));
         let mut rows = Vec::new();
-        let mut measured = 0;
-        let row = |prefix: &[u8], refusals: Refusals| {
-            let Size { keys, bytes } = reader.size(prefix);
-            Row {
-                prefix: shown(prefix),
-                keys,
-                bytes,
-                refusals: refusals.count,
-                refused_seconds_ago: (refusals.last.as_ref())
-                    .map(|last| (now.max(last.0) - last.0).as_secs()),
-                refused_client: (refusals.last).map_or_else(String::new, |last| client_name(&last.1, last.2)),
-                ..Row::default()
-            }
-        };
-        let patterns = rules.sorted.iter().filter(|rule| rule.tail.is_some()).count();
-        for (at, rule) in rules.sorted.iter().enumerate() {
-            let mut prefixes = prefixes_of(
-                rule,
-                &reader,
-                &mut measured,
-                TENANTS_MAX.div_ceil(patterns.max(1)),
-            );
-            prefixes.extend(refused[at].keys().cloned());
-            prefixes.retain(|prefix| rules.matching(prefix).contains(&(at, &prefix[..])));
-            let mut own = Vec::from_iter(
-                prefixes
-                    .iter()
-                    .map(|prefix| row(prefix, refused[at].remove(prefix).unwrap_or_default())),
-            );
-            if own.is_empty() {
-                own.push(Row {
-                    prefix: rule.text.clone(),
-                    ..Row::default()
-                });
-            }
-            let [keys_max, bytes_max] =
-                [rule.max.keys, rule.max.bytes].map(|max| Some(max).filter(|max| *max < u64::MAX));
-            let share = |used: u64, max: Option<u64>| {
-                max.map_or(0.0, |max| used.max((max == 0).into()) as f64 / max.max(1) as f64)
-            };
-            let own = own.into_iter().map(|row| Row {
-                limit: rule.text.clone(),
-                mode: mode_of(rule),
-                keys_max,
-                bytes_max,
-                used: share(row.keys, keys_max).max(share(row.bytes, bytes_max)),
-                ..row
-            });
-            rows.extend(merge(own).into_iter().take(TENANT_ROWS_MAX));
+        for (position, troubled) in troubled.iter().enumerate() {
+            let rule = &rules.sorted[position];
+            let mut prefixes = reporter.prefixes_of(rule, lookups_max);
+            prefixes.extend(troubled.keys().cloned());
+            // A tenant that has a line of its own doesn't belong to the pattern.
+            prefixes.retain(|prefix| rules.matching(prefix).contains(&(position, &prefix[..])));
+            rows.extend(reporter.rule_rows(rule, &prefixes, troubled));
         }
-        let fullness = lock(&self.fullness).filter(|fullness| fullness.stops_growth());
-        if let Some(fullness) = fullness {
-            let mut prefixes = kubernetes::prefixes(&reader);
-            measured += prefixes.len();
-            prefixes.retain(|prefix| fullness.stopped_resource(prefix, &reader).is_some());
-            prefixes.sort_by_cached_key(|prefix| std::cmp::Reverse(reader.size(prefix).bytes));
-            rows.extend(prefixes.iter().take(TENANT_ROWS_MAX).map(|prefix| Row {
-                limit: kubernetes::name(prefix).unwrap_or_default(),
-                mode: Mode::Reserve,
-                used: 1.0,
-                ..row(prefix, resources.remove(prefix).unwrap_or_default())
-            }));
+        let fullness = *lock(&self.fullness);
+        if let Some(fullness) = fullness
+            && fullness.stops_growth()
+        {
+            rows.extend(reporter.guard_rows(fullness, &resources));
         }
-        (merge(rows), measured)
+        (merge(rows), reporter.measured)
     }
 }
 
 impl Refusals {
     fn add(&mut self, attempt: &Attempt<'_>) {
         self.count += 1;
-        self.last = Some(Box::new((
-            attempt.now,
-            attempt.client.user.clone(),
-            attempt.client.address,
-        )));
+        self.last = Some(Box::new(Refusal {
+            at: attempt.now,
+            user: attempt.client.user.clone(),
+            address: attempt.client.address,
+        }));
     }
 }
 
 impl Ledger {
     /// The account of a prefix under the rule at `position`.
     fn account(&mut self, position: usize, prefix: &[u8]) -> &mut Account {
+        debug_assert_eq!(self.accounts.len(), self.rules.sorted.len());
         self.forget_idle_accounts();
         self.accounts[position].entry(prefix.to_vec()).or_insert_with(|| {
-            self.new_accounts_bytes += 2 * size_of::<Account>() + prefix.len();
+            self.new_accounts_bytes += ACCOUNT_BYTES + prefix.len();
             Account::default()
         })
+    }
+
+    /// The prefixes under the rule at `position` that a report must include, even if there are too many tenants to look at.
+    fn troubled_prefixes(&self, position: usize) -> RefusalsByPrefix {
+        let rule = &self.rules.sorted[position];
+        self.accounts[position]
+            .iter()
+            .filter(|(_, account)| account.refusals.count > 0 || account.is_over_half_full(rule))
+            .take(TENANTS_MAX)
+            .map(|(prefix, account)| (prefix.clone(), account.refusals.clone()))
+            .collect()
     }
 
     fn resource(&mut self, prefix: &[u8]) -> &mut Refusals {
@@ -364,9 +325,7 @@ impl Ledger {
         if self.new_accounts_bytes > ACCOUNTS_BYTES_MAX {
             self.new_accounts_bytes = 0;
             for accounts in &mut self.accounts {
-                accounts.retain(|_, account| {
-                    Arc::strong_count(&account.in_flight) > 1 || account.cleanup_bytes.is_some()
-                });
+                accounts.retain(|_, account| !account.is_idle());
             }
         }
     }
@@ -407,9 +366,21 @@ impl Drop for Charge {
 }
 
 impl Account {
+    /// Whether we can forget the account without admitting more than we should.
+    fn is_idle(&self) -> bool {
+        let has_charges = Arc::strong_count(&self.in_flight) > 1;
+        !has_charges && self.cleanup_bytes.is_none()
+    }
+
+    fn is_over_half_full(&self, rule: &Rule) -> bool {
+        self.seen.keys > rule.max.keys / 2 || self.seen.bytes > rule.max.bytes / 2
+    }
+
     /// Describes the limit that `added` would exceed on top of `load`, unless the allowance for cleaning up pays for it.
     fn exceeded_limit(&mut self, rule: &Rule, load: Size, added: Size) -> Option<String> {
-        self.cleanup_bytes.take_if(|_| load.bytes <= rule.max.bytes);
+        if load.bytes <= rule.max.bytes {
+            self.cleanup_bytes = None;
+        }
         if added.keys > 0 && (load + added).keys > rule.max.keys {
             return Some(format!("{} keys", rule.max.keys));
         } else if added.bytes == 0 || (load + added).bytes <= rule.max.bytes {
@@ -419,46 +390,120 @@ impl Account {
             .cleanup_bytes
             .unwrap_or(CLEANUP_BYTES_MIN.max(load.bytes * CLEANUP_PERCENT / 100));
         if added.keys > 0 || added.bytes > SMALL_GROWTH_BYTES.min(left) {
-            return Some(human_bytes(rule.max.bytes));
+            return Some(format_size(rule.max.bytes));
         }
         self.cleanup_bytes = Some(left - added.bytes);
         None
     }
 }
 
-/// The prefix of a rule, or those of the tenants that have keys. Counts the lookups in `measured`, and makes at most
-/// `lookups_max`.
-fn prefixes_of(
-    rule: &Rule,
-    reader: &Reader<'_>,
-    measured: &mut usize,
-    lookups_max: usize,
-) -> BTreeSet<Vec<u8>> {
-    *measured += 1;
-    let measured_max = *measured + lookups_max;
-    let Some(tail) = &rule.tail else {
-        return [rule.head.clone()].into();
-    };
-    let mut from = Some(rule.head.clone());
-    let end = mvcc::after_prefix(&rule.head).unwrap_or(vec![0]);
-    let mut prefixes = BTreeSet::new();
-    while let Some(start) = from.take().filter(|_| *measured < measured_max) {
-        *measured += 1;
-        reader.visit(&start, &end, reader.revision(), |key, _| {
-            from = match key[rule.head.len()..].iter().position(|byte| *byte == b'/') {
-                Some(len) => {
-                    let tenant = &key[..rule.head.len() + len];
-                    // A long name counts several times, which bounds our memory.
-                    *measured += len / SHOWN_BYTES_MAX;
-                    prefixes.insert([tenant, tail].concat());
-                    mvcc::after_prefix(&key[..=tenant.len()])
-                }
-                None => Some([key, &[0]].concat()),
-            };
-            false
-        });
+/// Measures prefixes for [`Limits::report`].
+struct Reporter<'a> {
+    reader: Reader<'a>,
+    now: Instant,
+    /// The lookups in the key index so far.
+    measured: usize,
+}
+
+impl Reporter<'_> {
+    /// The rows for those of a rule's prefixes that need attention most. A pattern without tenants gets an empty row.
+    fn rule_rows(&self, rule: &Rule, prefixes: &BTreeSet<Vec<u8>>, refusals: &RefusalsByPrefix) -> Vec<Row> {
+        let mut rows: Vec<Row> = prefixes.iter().map(|prefix| self.row(prefix, refusals)).collect();
+        if rows.is_empty() {
+            rows.push(Row {
+                prefix: rule.text.clone(),
+                ..Row::default()
+            });
+        }
+        for row in &mut rows {
+            row.limit.clone_from(&rule.text);
+            row.mode = mode_of(rule);
+            row.keys_max = (rule.max.keys != UNLIMITED).then_some(rule.max.keys);
+            row.bytes_max = (rule.max.bytes != UNLIMITED).then_some(rule.max.bytes);
+            row.used = share(row.keys, rule.max.keys).max(share(row.bytes, rule.max.bytes));
+        }
+        let mut rows = merge(rows);
+        rows.truncate(TENANT_ROWS_MAX);
+        rows
     }
-    prefixes
+
+    /// The rows for the largest resources that the quota guard keeps from growing.
+    fn guard_rows(&mut self, fullness: Fullness, refusals: &RefusalsByPrefix) -> Vec<Row> {
+        let mut prefixes = kubernetes::prefixes(&self.reader);
+        self.measured += prefixes.len();
+        prefixes.retain(|prefix| fullness.stopped_resource(prefix, &self.reader).is_some());
+        prefixes.sort_by_cached_key(|prefix| std::cmp::Reverse(self.reader.size(prefix).bytes));
+        prefixes.truncate(TENANT_ROWS_MAX);
+        let rows = prefixes.iter().map(|prefix| Row {
+            limit: kubernetes::name(prefix).unwrap_or_default(),
+            mode: Mode::Reserve,
+            used: 1.0,
+            ..self.row(prefix, refusals)
+        });
+        rows.collect()
+    }
+
+    /// The part of a row that doesn't depend on the limit.
+    fn row(&self, prefix: &[u8], refusals: &RefusalsByPrefix) -> Row {
+        let Size { keys, bytes } = self.reader.size(prefix);
+        let mut row = Row {
+            prefix: shown(prefix),
+            keys,
+            bytes,
+            ..Row::default()
+        };
+        if let Some(refusals) = refusals.get(prefix)
+            && let Some(last) = &refusals.last
+        {
+            row.refusals = refusals.count;
+            // A front thread may have refused a write since the report began.
+            row.refused_seconds_ago = Some((self.now.max(last.at) - last.at).as_secs());
+            row.refused_client = client_name(&last.user, last.address);
+        }
+        row
+    }
+
+    /// The prefix of a rule, or those of the tenants that have keys. Each lookup skips to the next tenant.
+    fn prefixes_of(&mut self, rule: &Rule, lookups_max: usize) -> BTreeSet<Vec<u8>> {
+        let reader = &self.reader;
+        self.measured += 1;
+        let measured_max = self.measured + lookups_max;
+        let Some(tail) = &rule.tail else {
+            return [rule.head.clone()].into();
+        };
+        let mut from = Some(rule.head.clone());
+        let end = mvcc::after_prefix(&rule.head).unwrap_or(vec![0]);
+        let mut prefixes = BTreeSet::new();
+        while let Some(start) = from.take()
+            && self.measured < measured_max
+        {
+            self.measured += 1;
+            reader.visit(&start, &end, reader.revision(), |key, _| {
+                from = match key[rule.head.len()..].iter().position(|byte| *byte == b'/') {
+                    Some(len) => {
+                        let tenant = &key[..rule.head.len() + len];
+                        // A long name counts several times, which bounds our memory.
+                        self.measured += len / SHOWN_BYTES_MAX;
+                        prefixes.insert([tenant, tail].concat());
+                        mvcc::after_prefix(&key[..=tenant.len()])
+                    }
+                    None => Some([key, &[0]].concat()),
+                };
+                false
+            });
+        }
+        prefixes
+    }
+}
+
+/// How much of a limit is used, where 1 means all of it.
+fn share(used: u64, max: u64) -> f64 {
+    match max {
+        UNLIMITED => 0.0,
+        // Even an empty prefix is full.
+        0 => used.max(1) as f64,
+        _ => used as f64 / max as f64,
+    }
 }
 
 fn mode_of(rule: &Rule) -> Mode {

@@ -12,6 +12,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use mvcc::Size;
 use smallvec::SmallVec;
 
+/// The maximum of a rule that doesn't limit the keys, or the bytes.
+pub(crate) const UNLIMITED: u64 = u64::MAX;
+
 /// A valid file of limits.
 #[derive(Debug, Default)]
 pub struct Rules {
@@ -35,12 +38,23 @@ pub(crate) struct Rule {
     pub head: Vec<u8>,
     /// The part of a pattern after its `*`, which begins with a slash.
     pub tail: Option<Vec<u8>>,
-    /// `u64::MAX` stands for no limit.
+    /// Either part may be [`UNLIMITED`].
     pub max: Size,
     pub only_warns: bool,
     line: usize,
     /// The nearest earlier rule whose head is a prefix of ours.
     parent: Option<usize>,
+}
+
+/// What a rule says, regardless of how and where it is written. Members of different versions compare its hash, so keep
+/// the fields in this order.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Meaning<'a> {
+    head: &'a [u8],
+    tail: Option<&'a [u8]>,
+    keys_max: u64,
+    bytes_max: u64,
+    only_warns: bool,
 }
 
 impl Rules {
@@ -53,20 +67,8 @@ impl Rules {
             sorted.extend(rule.map_err(|problem| Error { line, problem })?);
         }
         sorted.sort_by(|one, other| (&one.head, &one.tail).cmp(&(&other.head, &other.tail)));
-        let mut ancestors: Vec<usize> = Vec::new();
-        for at in 0..sorted.len() {
-            let rule = &sorted[at];
-            if at > 0 && (&rule.head, &rule.tail) == (&sorted[at - 1].head, &sorted[at - 1].tail) {
-                let (line, problem) = (rule.line, "an earlier line has the same prefix");
-                return Err(Error { line, problem });
-            }
-            while ancestors
-                .pop_if(|last| !rule.head.starts_with(&sorted[*last].head))
-                .is_some()
-            {}
-            sorted[at].parent = ancestors.last().copied();
-            ancestors.push(at);
-        }
+        refuse_duplicates(&sorted)?;
+        link_parents(&mut sorted);
         Ok(Rules { sorted })
     }
 
@@ -74,14 +76,7 @@ impl Rules {
     pub fn summary(&self) -> String {
         let mut hasher = DefaultHasher::new();
         for rule in &self.sorted {
-            (
-                &rule.head,
-                &rule.tail,
-                rule.max.keys,
-                rule.max.bytes,
-                rule.only_warns,
-            )
-                .hash(&mut hasher);
+            rule.meaning().hash(&mut hasher);
         }
         match self.sorted.len() {
             0 => "none".to_owned(),
@@ -93,17 +88,19 @@ impl Rules {
     /// that give the same prefix.
     pub(crate) fn matching<'k>(&self, key: &'k [u8]) -> SmallVec<[(usize, &'k [u8]); 2]> {
         let mut found = SmallVec::<[(usize, &[u8]); 2]>::new();
+        // Every head that is a prefix of the key belongs to this rule or to one of its ancestors.
         let last = self
             .sorted
             .partition_point(|rule| &rule.head[..] <= key)
             .checked_sub(1);
         for at in std::iter::successors(last, |at| self.sorted[*at].parent) {
-            let prefix = self.sorted[at].prefix_of(key);
-            if let Some(prefix) = prefix.filter(|prefix| {
-                found
-                    .iter()
-                    .all(|(at, other)| other.len() != prefix.len() || self.sorted[*at].tail.is_some())
-            }) {
+            let Some(prefix) = self.sorted[at].prefix_of(key) else {
+                continue;
+            };
+            let is_overridden = found
+                .iter()
+                .any(|(position, other)| other.len() == prefix.len() && !self.sorted[*position].is_pattern());
+            if !is_overridden {
                 found.push((at, prefix));
             }
         }
@@ -149,20 +146,35 @@ impl Rule {
                 _ => return Err("only bytes=, keys= and warn may follow the prefix, each of them once"),
             }
         }
-        keys.or(bytes)
-            .ok_or("the prefix needs a limit, such as bytes=100MiB or keys=1000")?;
+        if keys.is_none() && bytes.is_none() {
+            return Err("the prefix needs a limit, such as bytes=100MiB or keys=1000");
+        }
         Ok(Some(Rule {
             text: prefix.to_owned(),
             head: unescape(head)?,
             tail: tail.map(unescape).transpose()?,
             max: Size {
-                keys: keys.unwrap_or(u64::MAX),
-                bytes: bytes.unwrap_or(u64::MAX),
+                keys: keys.unwrap_or(UNLIMITED),
+                bytes: bytes.unwrap_or(UNLIMITED),
             },
             only_warns,
             line,
             parent: None,
         }))
+    }
+
+    pub fn is_pattern(&self) -> bool {
+        self.tail.is_some()
+    }
+
+    pub fn meaning(&self) -> Meaning<'_> {
+        Meaning {
+            head: &self.head,
+            tail: self.tail.as_deref(),
+            keys_max: self.max.keys,
+            bytes_max: self.max.bytes,
+            only_warns: self.only_warns,
+        }
     }
 
     /// The prefix of `key` that this rule limits, if any.
@@ -173,6 +185,32 @@ impl Rule {
         };
         let tenant = rest.iter().position(|byte| *byte == b'/')?;
         (rest[tenant..].starts_with(tail)).then(|| &key[..self.head.len() + tenant + tail.len()])
+    }
+}
+
+fn refuse_duplicates(sorted: &[Rule]) -> Result<(), Error> {
+    for (earlier, rule) in sorted.iter().zip(sorted.iter().skip(1)) {
+        if rule.head == earlier.head && rule.tail == earlier.tail {
+            return Err(Error {
+                line: rule.line,
+                problem: "an earlier line has the same prefix",
+            });
+        }
+    }
+    Ok(())
+}
+
+fn link_parents(sorted: &mut [Rule]) {
+    debug_assert!(sorted.is_sorted_by_key(|rule| &rule.head));
+    let mut ancestors: Vec<usize> = Vec::new();
+    for at in 0..sorted.len() {
+        while let Some(&last) = ancestors.last()
+            && !sorted[at].head.starts_with(&sorted[last].head)
+        {
+            ancestors.pop();
+        }
+        sorted[at].parent = ancestors.last().copied();
+        ancestors.push(at);
     }
 }
 

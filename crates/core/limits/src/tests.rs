@@ -154,7 +154,7 @@ fn each_tenant_fills_its_own_limit_exactly() {
     assert!(member.put("/t/small/new", 20));
     let error = member.admit(Write::Put(&put("/t/large/new", 9000))).unwrap_err();
     assert!(
-        error.contains("the prefix /t/large/ over its limit of 100 kB"),
+        error.contains("the prefix /t/large/ over its limit of 97.7 KiB"),
         "{error}"
     );
     let rows = member.report();

@@ -25,10 +25,16 @@ pub enum Write<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct Put<'a> {
     pub request: &'a PutRequest,
-    /// Whether it is in the `failure` branch of the outermost transaction.
-    is_fallback: bool,
+    branch: Branch,
     /// The revision that its key must have. Kubernetes sends its updates like that, and they can't create the key.
     replaces: Option<Revision>,
+}
+
+/// A branch of the outermost transaction. A put by itself counts as `Success`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Branch {
+    Success,
+    Failure,
 }
 
 type Puts<'a> = SmallVec<[Put<'a>; 2]>;
@@ -40,12 +46,12 @@ impl<'a> Write<'a> {
         match self {
             Write::Put(request) => puts.push(Put {
                 request,
-                is_fallback: false,
+                branch: Branch::Success,
                 replaces: None,
             }),
             Write::Txn(txn) => {
-                collect(&txn.success, &txn.compare, false, &mut puts);
-                collect(&txn.failure, &[], true, &mut puts);
+                collect(&txn.success, &txn.compare, Branch::Success, &mut puts);
+                collect(&txn.failure, &[], Branch::Failure, &mut puts);
             }
         }
         for put in &mut puts {
@@ -56,19 +62,19 @@ impl<'a> Write<'a> {
 }
 
 /// Adds the puts of a branch that only runs if all `conditions` hold.
-fn collect<'a>(branch: &'a [RequestOp], conditions: &[Compare], is_fallback: bool, puts: &mut Puts<'a>) {
-    for op in branch {
+fn collect<'a>(ops: &'a [RequestOp], conditions: &[Compare], branch: Branch, puts: &mut Puts<'a>) {
+    for op in ops {
         match &op.request {
             Some(Request::RequestPut(request)) => puts.push(Put {
                 request,
-                is_fallback,
+                branch,
                 replaces: conditions
                     .iter()
                     .find_map(|it| required_revision(it, &request.key)),
             }),
             Some(Request::RequestTxn(nested)) => {
-                collect(&nested.success, &nested.compare, is_fallback, puts);
-                collect(&nested.failure, &[], is_fallback, puts);
+                collect(&nested.success, &nested.compare, branch, puts);
+                collect(&nested.failure, &[], branch, puts);
             }
             _ => {}
         }
@@ -115,10 +121,14 @@ impl Put<'_> {
 /// Adds up the puts of each branch, and returns the larger sum. We don't predict which branch will run, because a client can
 /// change that with another write.
 pub(crate) fn larger_branch(puts: &[Put<'_>], measure: impl Fn(&Put<'_>) -> Size) -> Size {
-    let [success, failure] = [false, true].map(|is_fallback| {
-        let branch = puts.iter().filter(|put| put.is_fallback == is_fallback);
-        branch.fold(Size::default(), |sum, put| sum + measure(put))
-    });
+    let mut success = Size::default();
+    let mut failure = Size::default();
+    for put in puts {
+        match put.branch {
+            Branch::Success => success = success + measure(put),
+            Branch::Failure => failure = failure + measure(put),
+        }
+    }
     Size {
         keys: success.keys.max(failure.keys),
         bytes: success.bytes.max(failure.bytes),

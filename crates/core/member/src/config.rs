@@ -128,8 +128,6 @@ pub struct Config {
     pub downgrade_check_time: Duration,
     /// `--watch-progress-notify-interval`.
     pub watch_progress_interval: Duration,
-    /// `--auto-shrink`: whether the data file shrinks in the background when more than half of it is free.
-    pub auto_shrink: bool,
     /// `--auto-disarm`: whether this member removes alarms whose cause is gone.
     pub auto_disarm: bool,
     /// `--quota-guard`: whether a Kubernetes store is kept from filling up.
@@ -176,16 +174,6 @@ impl Config {
     /// a member is checked even if it never runs for a whole day.
     pub(crate) fn first_data_check(&self) -> Option<Duration> {
         Some(self.data_check_interval / 144).filter(|after| !after.is_zero())
-    }
-
-    /// The file with the IDs of the voters that have other data than the member `id`, as big-endian numbers.
-    pub(crate) fn dispute_file(&self, id: types::MemberId) -> PathBuf {
-        self.member_dir().join(format!("disputed-{id:x}"))
-    }
-
-    /// The file that exists while the member with this ID is outvoted.
-    pub(crate) fn outvoted_marker(&self, id: MemberId) -> PathBuf {
-        self.member_dir().join(wal::outvoted_marker(id))
     }
 
     /// `member` in the data directory.
@@ -269,7 +257,6 @@ impl Default for Config {
             data_check_interval: Duration::from_secs(24 * 3600),
             downgrade_check_time: Duration::from_secs(5),
             watch_progress_interval: Duration::from_secs(600),
-            auto_shrink: true,
             auto_disarm: true,
             quota_guard: true,
             limits_file: None,

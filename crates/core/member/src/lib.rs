@@ -20,13 +20,15 @@
 //! - `wal_stage` and `backend_stage` write the WAL and the data file.
 //! - `journal_stage` takes the place of both `raft_stage` and `wal_stage` when an external database keeps the log, and
 //!   `stages` is the seam between the two modes.
-//! - `history` keeps a member from following a leader that has the same cluster ID but different data.
+//! - `leader_check` keeps a member from following a leader that has the same cluster ID but different data.
 //! - `apply` runs committed entries through the state machine. It also schedules data file commits, compaction,
 //!   defragmentation and corruption checks, and installs snapshots from the leader.
-//! - `lessor` decides when leases expire, `compactor` decides when to discard history, and
-//!   `version_monitor` decides when the cluster version changes.
-//! - `request_failures` and `chores` record which requests and which background jobs keep failing.
-//! - `shared` holds the state that every thread can read without asking a stage.
+//! - `policy` has the decisions that need no I/O: when leases expire (`lessor`), when to compact (`compactor`), and when
+//!   the cluster version changes (`version_monitor`).
+//! - `shared` holds the state that every thread can read without asking a stage, including the member's `availability`,
+//!   and which requests (`request_failures`) and background jobs (`chores`) keep failing.
+//! - `side_files` reads and writes the files that etcd doesn't have, such as index checkpoints.
+//! - `peer` checks the snapshots that other members send, and `raft_extensions` lists what we add to etcd's Raft messages.
 //!
 //! # Limits
 //!
@@ -54,10 +56,10 @@ mod error;
 pub mod frontend;
 mod ids;
 mod journal_stage;
+mod leader_check;
 mod measure;
 mod message;
 mod open;
-mod other_history;
 pub mod peer;
 mod policy;
 mod raft_extensions;

@@ -102,7 +102,7 @@ pub(crate) fn look_at(
         schema::consistent_index(&db.snapshot()).map_err(|error| Error::damaged(received, error))?;
     match has == index && index > LogIndex::ZERO {
         true => match own.map_or(Ok(false), |own| {
-            crate::other_history::contradicts(&db.snapshot(), index, &own.load())
+            crate::leader_check::contradicts(&db.snapshot(), index, &own.load())
         }) {
             Ok(false) => Ok(()),
             Ok(true) => Err(Error::ForeignSnapshot),

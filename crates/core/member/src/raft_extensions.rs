@@ -1,5 +1,5 @@
 //! Mainstay members pass extra information in Raft messages. They use fields that etcd leaves empty and ignores, so these
-//! *marks* are safe in a mixed cluster.
+//! *flags* are safe in a mixed cluster.
 //!
 //! | Message | Field | Meaning |
 //! |---|---|---|
@@ -11,14 +11,14 @@
 //! | refused vote in term 1 | `context` has request IDs | These proposals reached their leader too late. |
 //!
 //! The `raft` crate uses further fields of heartbeats and their responses for the early commit, and binds proposals to
-//! their term. Mainstay 1.2 has another mark for early elections, so that neither version follows the other's invitation.
+//! their term. Mainstay 1.2 has another flag for early elections, so that neither version follows the other's invitation.
 
 use raft::{Message, MessageKind, Raft};
 use types::{LogIndex, MemberId, Term};
 
 const NEVER_RESTORED: LogIndex = LogIndex(1);
 
-/// Marks a message that `raft` is about to send.
+/// Sets the flags of a message that `raft` is about to send.
 pub(crate) fn set(message: &mut Message, raft: &Raft, allows_early_elections: bool) {
     let is_heartbeat = message.kind == MessageKind::Heartbeat;
     let is_claim = is_heartbeat || matches!(message.kind, MessageKind::Vote | MessageKind::PreVote);
@@ -60,15 +60,8 @@ pub(crate) fn return_of(ids: impl IntoIterator<Item = u64>, from: MemberId, to: 
 /// The request IDs of the proposals that a message returns, if it is a return.
 pub(crate) fn returned(message: &Message) -> Option<impl Iterator<Item = u64>> {
     let is_return = message.kind == MessageKind::VoteResponse && !message.context.is_empty();
-    is_return.then(|| {
-        message
-            .context
-            .as_chunks()
-            .0
-            .iter()
-            .copied()
-            .map(u64::from_be_bytes)
-    })
+    let (ids, _) = message.context.as_chunks();
+    is_return.then(|| ids.iter().copied().map(u64::from_be_bytes))
 }
 
 #[cfg(test)]
@@ -78,9 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_say_what_is_true_of_the_sender() {
+    fn flags_say_what_is_true_of_the_sender() {
         use MessageKind::{Append, Heartbeat, HeartbeatResponse, PreVote, Vote};
-        // Each row has the sender's snapshot index and whether it allows early elections, and then the marks: never
+        // Each row has the sender's snapshot index and whether it allows early elections, and then the flags: never
         // restored, binding allowed and early elections accepted.
         for (kind, index, allows, expected) in [
             (Heartbeat, 0, true, (true, true, true)),

@@ -33,7 +33,8 @@ impl Raft {
         for Progress { lag, matched, .. } in &mut self.peers {
             lag.ticks = lag.ticks.saturating_add(1);
             if *matched >= lag.goal {
-                (lag.goal, lag.previous_ticks) = (self.log.last(), std::mem::take(&mut lag.ticks));
+                lag.goal = self.log.last();
+                lag.previous_ticks = std::mem::take(&mut lag.ticks);
             }
         }
     }
@@ -70,7 +71,8 @@ impl Raft {
             if id != own && peer.announced < durable && self.is_quorum_with(id) {
                 self.peers[position].announced = durable;
                 let mut message = self.message(MessageKind::Heartbeat, id);
-                (message.index, message.commit) = (durable, matched.min(commit));
+                message.index = durable;
+                message.commit = matched.min(commit);
                 self.send(message);
             }
         }

@@ -1,11 +1,11 @@
 //! Elects a new leader without waiting for the election timeout, if a quorum believes that the leader is down.
 //!
-//! A follower with such evidence ([`Raft::report_down`]) sends an *early pre-vote*, which is a pre-vote with a mark in
-//! its context. Only followers with evidence of their own grant it, and they put the same mark on the grant. With a
+//! A follower with such evidence ([`Raft::report_down`]) sends an *early pre-vote*, which is a pre-vote with a flag in
+//! its context. Only followers with evidence of their own grant it, and they put the same flag on the grant. With a
 //! quorum of marked grants, an ordinary election follows, so safety never depends on the evidence.
 //!
 //! Unlike a pre-candidate, a member that asks for early pre-votes remains a follower, and keeps its leader and its
-//! election timer. If the evidence is wrong, or the others are etcd members and know nothing of the mark, everything
+//! election timer. If the evidence is wrong, or the others are etcd members and know nothing of the flag, everything
 //! therefore goes on as if it had never asked.
 //!
 //! All followers see the leader die at the same moment, so no random timeout keeps them from splitting the vote.
@@ -22,14 +22,14 @@ use crate::output::Role;
 use crate::quorum::VoteResult;
 
 /// The context of early pre-votes and their grants.
-const MARK: &[u8] = b"LeaderIsDown";
+const FLAG: &[u8] = b"LeaderIsDown";
 /// How long a grant waits to hear that the election has begun. That takes one round trip, and no sync.
 const PROMISE_TICKS: u8 = 2;
 
 impl Message {
     /// Whether this is an early pre-vote or its grant, which a follower sends once it believes that its leader is down.
     pub fn is_early_pre_vote(&self) -> bool {
-        matches!(self.kind, MessageKind::PreVote | MessageKind::PreVoteResponse) && self.context == MARK
+        matches!(self.kind, MessageKind::PreVote | MessageKind::PreVoteResponse) && self.context == FLAG
     }
 }
 
@@ -82,7 +82,7 @@ impl Raft {
             if !learner && id != self.config.id && id != self.leader && is_asked(id) {
                 let mut message = Message::new(MessageKind::PreVote, id, self.config.id, self.term + 1);
                 (message.log_term, message.index, _) = self.rank();
-                message.context = Bytes::from_static(MARK);
+                message.context = Bytes::from_static(FLAG);
                 self.send(message);
             }
         }
@@ -136,7 +136,7 @@ impl Raft {
             });
             self.reset_votes();
             let mut grant = Message::new(MessageKind::PreVoteResponse, from, self.config.id, message.term);
-            grant.context = Bytes::from_static(MARK);
+            grant.context = Bytes::from_static(FLAG);
             self.send(grant);
         }
     }

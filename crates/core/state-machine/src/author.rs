@@ -22,8 +22,16 @@ use crate::wire::{message_len, number_len, put_message, put_prefix, put_u64};
 
 /// The highest field number with a tag of two bytes. etcd has only used 1 to 3.
 const STAMP: u32 = 2047;
+/// The fields of a stamp. Every write passes through here, so we do without generated types, which would allocate.
+const UNIX_MS: u32 = 1;
+const ADDRESS: u32 = 2;
+const CERTIFICATE: u32 = 3;
+const IS_INTERNAL: u32 = 4;
+/// The field of `RequestHeader` that names the user.
+const USERNAME: u64 = 2;
 /// The field of `InternalRaftRequest` that holds its header.
 pub const HEADER: u64 = 100;
+const REQUEST_ID: u64 = 1;
 const LEASE_REVOKE: u64 = 9;
 /// X.509 allows no longer common name (RFC 5280, ub-common-name).
 const CERTIFICATE_BYTES_MAX: usize = 64;
@@ -50,25 +58,25 @@ impl<'a> Stamp<'a> {
     /// Appends the stamp to an encoded `RequestHeader`.
     pub fn put(&self, out: &mut Vec<u8>) {
         put_prefix(out, STAMP, self.content_len());
-        put_u64(out, 1, self.unix_ms);
+        put_u64(out, UNIX_MS, self.unix_ms);
         match self.address.map(|address| address.to_canonical()) {
-            Some(IpAddr::V4(address)) => put_message(out, 2, &address.octets()),
-            Some(IpAddr::V6(address)) => put_message(out, 2, &address.octets()),
+            Some(IpAddr::V4(address)) => put_message(out, ADDRESS, &address.octets()),
+            Some(IpAddr::V6(address)) => put_message(out, ADDRESS, &address.octets()),
             None => {}
         }
         if !self.certificate.is_empty() {
-            put_message(out, 3, self.short_certificate());
+            put_message(out, CERTIFICATE, self.short_certificate());
         }
-        put_u64(out, 4, self.is_internal.into());
+        put_u64(out, IS_INTERNAL, self.is_internal.into());
     }
 
     fn content_len(&self) -> usize {
         let address = (self.address).map(|address| if address.to_canonical().is_ipv4() { 4 } else { 16 });
         let certificate = Some(self.short_certificate().len()).filter(|len| *len > 0);
-        number_len(1, self.unix_ms)
-            + address.map_or(0, |len| message_len(2, len))
-            + certificate.map_or(0, |len| message_len(3, len))
-            + number_len(4, self.is_internal.into())
+        number_len(UNIX_MS, self.unix_ms)
+            + address.map_or(0, |len| message_len(ADDRESS, len))
+            + certificate.map_or(0, |len| message_len(CERTIFICATE, len))
+            + number_len(IS_INTERNAL, self.is_internal.into())
     }
 
     fn short_certificate(&self) -> &'a [u8] {
@@ -79,11 +87,11 @@ impl<'a> Stamp<'a> {
     fn parse(content: &'a [u8]) -> Stamp<'a> {
         let mut stamp = Stamp::default();
         for (field, number, bytes) in fields(content) {
-            match field {
-                1 => stamp.unix_ms = number,
-                2 => stamp.address = address_of(bytes),
-                3 => stamp.certificate = bytes,
-                4 => stamp.is_internal = number == 1,
+            match u32::try_from(field) {
+                Ok(UNIX_MS) => stamp.unix_ms = number,
+                Ok(ADDRESS) => stamp.address = address_of(bytes),
+                Ok(CERTIFICATE) => stamp.certificate = bytes,
+                Ok(IS_INTERNAL) => stamp.is_internal = number == 1,
                 _ => {}
             }
         }
@@ -146,15 +154,17 @@ impl<'a> Proposal<'a> {
     /// Reads as much of an entry as makes sense. Membership changes have no outline.
     pub fn of(entry: &'a Committed) -> Proposal<'a> {
         let mut proposal = Proposal::default();
-        for (field, _, bytes) in fields(&entry.data).take_while(|_| entry.kind == EntryKind::Normal) {
+        if entry.kind != EntryKind::Normal {
+            return proposal;
+        }
+        for (field, _, bytes) in fields(&entry.data) {
             match field {
-                1 => {}
-                HEADER => fields(bytes).for_each(|(field, _, bytes)| match field {
-                    2 => proposal.user = bytes,
-                    _ if field == u64::from(STAMP) => proposal.stamp = Some(Stamp::parse(bytes)),
-                    _ => {}
-                }),
-                _ => (proposal.field, proposal.request) = (field, bytes),
+                REQUEST_ID => {}
+                HEADER => proposal.read_header(bytes),
+                _ => {
+                    proposal.field = field;
+                    proposal.request = bytes;
+                }
             }
         }
         // A member acts as root or as the client that gave it the reason, so that name would be misleading.
@@ -162,6 +172,16 @@ impl<'a> Proposal<'a> {
             proposal.user = &[];
         }
         proposal
+    }
+
+    fn read_header(&mut self, header: &'a [u8]) {
+        for (field, _, bytes) in fields(header) {
+            if field == USERNAME {
+                self.user = bytes;
+            } else if field == u64::from(STAMP) {
+                self.stamp = Some(Stamp::parse(bytes));
+            }
+        }
     }
 
     /// Why the entry changes keys, if it does.
@@ -235,9 +255,11 @@ pub struct Origin {
 impl Origin {
     /// The author in a few words, such as "alice (10.0.0.7)", if anything is known.
     pub fn author(&self) -> Option<String> {
-        let name = Some(&self.user)
-            .filter(|user| !user.is_empty())
-            .unwrap_or(&self.certificate);
+        let name = if self.user.is_empty() {
+            &self.certificate
+        } else {
+            &self.user
+        };
         match (name.as_str(), self.address) {
             ("", address) => address.map(|address| address.to_string()),
             (name, Some(address)) => Some(format!("{name} ({address})")),

@@ -71,7 +71,8 @@ impl Digester {
             }
             Ok(true)
         })?;
-        (self.digest.keys, self.next) = (sum.0, next.unwrap_or_default());
+        self.digest.keys = sum.0;
+        self.next = next.unwrap_or_default();
         Ok(next.is_none().then_some(self.digest))
     }
 }

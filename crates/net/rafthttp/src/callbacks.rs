@@ -79,8 +79,17 @@ impl HttpResponse {
         find(&self.headers, name)
     }
 
+    /// Builds a successful response with a line of plain text.
+    pub fn ok(text: &str) -> HttpResponse {
+        HttpResponse::plain_text(200, text)
+    }
+
     /// Builds an error response in the same format as Go's `http.Error`.
     pub fn error(status: u16, text: &str) -> HttpResponse {
+        HttpResponse::plain_text(status, text)
+    }
+
+    fn plain_text(status: u16, text: &str) -> HttpResponse {
         let header = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         HttpResponse {
             status,

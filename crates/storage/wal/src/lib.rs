@@ -59,8 +59,8 @@
 //! is left unchanged.
 //!
 //! The sectors of an unsynced write reach the disk in any order, so valid records after a hole don't prove damage. A
-//! *sync mark* does. It is a checksum record with an extra field that etcd ignores, and is only written when everything
-//! before it has been synced. See [`Wal::enable_sync_marks`].
+//! *sync point* does. It is a checksum record with an extra field that etcd ignores, and is only written when everything
+//! before it has been synced. See [`Wal::enable_sync_points`].
 
 mod committed;
 mod error;
@@ -94,8 +94,3 @@ pub use wal::{Saved, Wal};
 /// The size in bytes to which new segments are preallocated, and at which a segment counts as full. As in etcd, this is
 /// 64 MB rather than 64 MiB (server/storage/wal/wal.go SegmentSizeBytes).
 pub const SEGMENT_BYTES: u64 = 64 * 1000 * 1000;
-
-/// The name of the file in the `member` directory that exists while most voters have other data than the member `id`.
-pub fn outvoted_marker(id: types::MemberId) -> String {
-    format!("outvoted-{id:x}")
-}

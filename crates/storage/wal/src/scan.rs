@@ -3,7 +3,7 @@
 //! The hard part is to tell an interrupted write from damage. An interrupted write was never acknowledged and can be
 //! dropped, whereas dropping a damaged record could lose acknowledged data. A bad record therefore counts as
 //! interrupted only if it is in the last segment and either runs past the end of the file or has a sector that is still
-//! all zeros. Even then it is damage if a sync mark follows, which proves that the record had been synced.
+//! all zeros. Even then it is damage if a sync point follows, which proves that the record had been synced.
 //!
 //! This module never writes, and a corrupt length cannot make it allocate more than the size of the file.
 
@@ -17,7 +17,7 @@ use types::{LogIndex, MemberId, Term};
 
 use crate::error::At;
 use crate::segment_name::{SegmentName, check_sequence, segments, segments_from};
-use crate::wire::{self, LENGTH_BYTES, RawRecord, SYNC_MARK_BYTES};
+use crate::wire::{self, LENGTH_BYTES, RawRecord, SYNC_POINT_BYTES};
 use crate::{EntryKind, Error, Record};
 
 /// How many bytes are read at a time. Payloads are slices of such a chunk, so one small entry can keep a whole chunk
@@ -229,10 +229,10 @@ impl Records {
         if is_zero_from(&**file, offset).at("read", &path)? {
             return Ok(true);
         }
-        if !has_sync_mark_after(&**file, offset).at("read", &path)? {
+        if !has_sync_point_after(&**file, offset).at("read", &path)? {
             return Ok(false);
         }
-        // A running member may have written both the record and the mark since we looked.
+        // A running member may have written both the record and the sync point since we looked.
         let mut again = Records::from_files(vec![(path.clone(), file.clone())])?;
         again.crc = self.crc;
         again
@@ -386,8 +386,8 @@ fn is_zero_from(file: &dyn File, mut offset: u64) -> std::io::Result<bool> {
     Ok(true)
 }
 
-/// A mark at `offset` itself counts too, unless its length is in another sector, since that length must be damaged.
-fn has_sync_mark_after(file: &dyn File, offset: u64) -> std::io::Result<bool> {
+/// A sync point at `offset` itself counts too, unless its length is in another sector, since that length must be damaged.
+fn has_sync_point_after(file: &dyn File, offset: u64) -> std::io::Result<bool> {
     let is_split = (offset + LENGTH_BYTES).is_multiple_of(SECTOR_BYTES);
     let mut buf = vec![0; CHUNK_BYTES as usize];
     let mut next = offset + LENGTH_BYTES * u64::from(is_split);
@@ -395,16 +395,16 @@ fn has_sync_mark_after(file: &dyn File, offset: u64) -> std::io::Result<bool> {
         let start = next.max(data - data % LENGTH_BYTES);
         let len = file.read_at(&mut buf, start)?;
         let mut frames = buf[..len]
-            .windows(SYNC_MARK_BYTES)
+            .windows(SYNC_POINT_BYTES)
             .enumerate()
             .step_by(LENGTH_BYTES as usize);
-        if frames.any(|(at, frame)| wire::is_sync_mark(frame, start + at as u64)) {
+        if frames.any(|(at, frame)| wire::is_sync_point(frame, start + at as u64)) {
             return Ok(true);
         }
         if len < buf.len() {
             break;
         }
-        next = start + (len - SYNC_MARK_BYTES) as u64;
+        next = start + (len - SYNC_POINT_BYTES) as u64;
     }
     Ok(false)
 }

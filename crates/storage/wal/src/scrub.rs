@@ -26,8 +26,14 @@ pub struct Scrub {
     records: Option<Records>,
     /// The checksum at the end of the previous segment, or zero if that has been purged.
     crc: u32,
-    /// The end of the records in the last segment, and the checksum there.
-    end: (u64, u32),
+    end: End,
+}
+
+/// The end of the records in the last segment, and the checksum there.
+#[derive(Clone, Copy)]
+struct End {
+    offset: u64,
+    crc: u32,
 }
 
 /// The result of [`Scrub::step`].
@@ -76,9 +82,9 @@ impl Scrub {
             },
         };
         // Records beyond `end` may be half written.
-        let end = Some(self.end).filter(|_| self.names.len() == 1);
+        let end = (self.names.len() == 1).then_some(self.end);
         let pause_at = records.offset().saturating_add(bytes);
-        while end.is_none_or(|(end, _)| records.offset() < end)
+        while end.is_none_or(|end| records.offset() < end.offset)
             && let Some(located) = records.next()?
         {
             located.record_after(LogIndex::ZERO)?;
@@ -89,7 +95,7 @@ impl Scrub {
         }
         let offset = records.offset();
         let is_complete = match end {
-            Some(end) => end == (offset, records.crc()),
+            Some(end) => end.offset == offset && end.crc == records.crc(),
             None => records.tail() == Some(Tail::Clean(offset)) && offset > 0,
         };
         self.crc = records.crc();
@@ -111,7 +117,10 @@ impl Wal {
             names: segments(&*self.disk, &self.dir)?.into(),
             records: None,
             crc: 0,
-            end: (self.offset, self.crc),
+            end: End {
+                offset: self.offset,
+                crc: self.crc,
+            },
         })
     }
 

@@ -22,42 +22,70 @@ pub(crate) fn read(
     first: LogIndex,
     last: (LogIndex, Term),
 ) -> Result<Option<Vec<Entry>>, Error> {
-    let is_complete = |entries: &[Entry]| {
-        entries
-            .last()
-            .is_some_and(|entry| (entry.index, entry.term) == last)
+    let mut run = Run {
+        first,
+        last,
+        entries: Vec::new(),
+        is_final: false,
     };
-    let mut entries = Vec::<Entry>::new();
-    let mut is_final = false;
-    salvage_files(
-        disk,
-        files_from(disk, dir, first)?.into_iter(),
-        &mut |found| match found {
-            _ if is_final => {}
-            Salvaged::Record(Record::Entry(entry)) if entry.index <= last.0 => {
-                entries.truncate(entries.partition_point(|kept| kept.index < entry.index));
-                if entry.index == first + entries.len() as u64 {
-                    entries.push(entry);
-                }
-            }
+    let files = files_from(disk, dir, first)?;
+    salvage_files(disk, files.into_iter(), &mut |found| run.add(found))?;
+    Ok(run.is_complete().then_some(run.entries))
+}
+
+/// The wanted entries that we have found so far.
+struct Run {
+    first: LogIndex,
+    last: (LogIndex, Term),
+    /// Consecutive, and beginning at `first`.
+    entries: Vec<Entry>,
+    /// Whether all of them are known to be committed, so that no later record can replace one.
+    is_final: bool,
+}
+
+impl Run {
+    fn add(&mut self, found: Salvaged) {
+        if self.is_final {
+            return;
+        }
+        let (last_index, _) = self.last;
+        match found {
+            Salvaged::Record(Record::Entry(entry)) if entry.index <= last_index => self.add_entry(entry),
             Salvaged::Record(Record::State(state)) => {
-                is_final = state.commit >= last.0 && is_complete(&entries)
+                self.is_final = state.commit >= last_index && self.is_complete();
             }
-            _ if is_complete(&entries) => {}
+            _ if self.is_complete() => {}
             // The entries before a snapshot from the leader may never have been committed.
-            Salvaged::Record(Record::Snapshot(at)) if at.index >= first => {
-                if entries
-                    .iter()
-                    .all(|entry| (entry.index, entry.term) != (at.index, at.term))
-                {
-                    entries.clear();
-                }
+            Salvaged::Record(Record::Snapshot(at))
+                if at.index >= self.first && !self.has(at.index, at.term) =>
+            {
+                self.entries.clear();
             }
-            Salvaged::Gap => entries.clear(),
+            Salvaged::Gap => self.entries.clear(),
             Salvaged::Record(_) => {}
-        },
-    )?;
-    Ok(is_complete(&entries).then_some(entries))
+        }
+    }
+
+    /// An entry replaces those with the same or a higher index.
+    fn add_entry(&mut self, entry: Entry) {
+        let kept = self.entries.partition_point(|kept| kept.index < entry.index);
+        self.entries.truncate(kept);
+        if entry.index == self.first + kept as u64 {
+            self.entries.push(entry);
+        }
+    }
+
+    fn has(&self, index: LogIndex, term: Term) -> bool {
+        self.entries
+            .iter()
+            .any(|entry| entry.index == index && entry.term == term)
+    }
+
+    fn is_complete(&self) -> bool {
+        self.entries
+            .last()
+            .is_some_and(|entry| (entry.index, entry.term) == self.last)
+    }
 }
 
 /// The segments from the one with the entry `first` on, or none if one is missing. Of several files for one segment, we take

@@ -24,7 +24,7 @@ use crate::{Entry, Error, HardState, SEGMENT_BYTES, SnapshotRecord};
 const BUFFER_KEPT_BYTES: usize = 4 * 1024 * 1024;
 
 /// The number of bytes that [`Wal::check_in_place`] reads back from the end of a write.
-const MARK_BYTES: usize = 24;
+const SAMPLE_BYTES: usize = 24;
 
 /// An open WAL, locked and ready for appending.
 ///
@@ -62,7 +62,7 @@ pub struct Wal {
     pub(crate) tail_has_garbage: bool,
     pub(crate) poisoned: Option<(PathBuf, String)>,
     pub(crate) no_sync: bool,
-    writes_sync_marks: bool,
+    writes_sync_points: bool,
     pub(crate) segment_bytes: u64,
     pub(crate) spare: Option<Spare>,
     /// Whether a job returned by `spare_job` is still outstanding. Its file must not be used until the job has
@@ -73,21 +73,21 @@ pub struct Wal {
     pub(crate) buf: Vec<u8>,
     /// A sample of the last bytes written to each locked segment, oldest segment first. [`Wal::check_in_place`] reads
     /// these bytes back to detect changes by other programs.
-    marks: Vec<Mark>,
-    /// The newest entry of `marks` at the time of the previous `check_in_place` call.
+    samples: Vec<Sample>,
+    /// The newest entry of `samples` at the time of the previous `check_in_place` call.
     ///
     /// Suppose that another program truncates the segment, and our next write extends it again. The bytes of that
     /// latest write are then intact, so only this older sample reveals the hole before them.
-    checked_mark: Option<Mark>,
+    checked_sample: Option<Sample>,
 }
 
 /// The last bytes of a write and their location in a segment. We read them back later to detect whether another program
 /// has changed the segment. These bytes normally include the checksum of a hard state record.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Mark {
+struct Sample {
     segment: SegmentName,
     offset: u64,
-    bytes: [u8; MARK_BYTES],
+    bytes: [u8; SAMPLE_BYTES],
 }
 
 pub(crate) struct Segment {
@@ -242,15 +242,15 @@ impl Wal {
             tail_has_garbage: false,
             poisoned: None,
             no_sync: false,
-            writes_sync_marks: false,
+            writes_sync_points: false,
             segment_bytes: SEGMENT_BYTES,
             spare: None,
             spare_in_progress: false,
             spare_jobs: 0,
             to_rewrite: 0..0,
             buf: Vec::new(),
-            marks: Vec::new(),
-            checked_mark: None,
+            samples: Vec::new(),
+            checked_sample: None,
         }
     }
 
@@ -321,17 +321,22 @@ impl Wal {
     /// Returns [`Error::Displaced`] if a segment that is still needed is gone or its content has changed. An I/O error
     /// during the check proves nothing either way and is ignored.
     pub fn check_in_place(&mut self) -> Result<(), Error> {
-        let earlier = self.checked_mark.filter(|mark| !self.marks.contains(mark));
+        let earlier = self
+            .checked_sample
+            .filter(|sample| !self.samples.contains(sample));
         for segment in &self.segments {
-            let is_lost = |mark: &Mark| {
-                let mut found = [0; MARK_BYTES];
-                let read = segment.file.read_at(&mut found, mark.offset);
-                read.is_ok_and(|len| found[..len] != mark.bytes)
+            let is_lost = |sample: &Sample| {
+                let mut found = [0; SAMPLE_BYTES];
+                let read = segment.file.read_at(&mut found, sample.offset);
+                read.is_ok_and(|len| found[..len] != sample.bytes)
             };
-            let marks = self.marks.iter().chain(&earlier);
+            let samples = self.samples.iter().chain(&earlier);
             let how = if matches!(segment.file.is_at(&segment.path), Ok(false)) {
                 "deleted, moved or replaced"
-            } else if marks.filter(|mark| mark.segment == segment.name).any(is_lost) {
+            } else if samples
+                .filter(|sample| sample.segment == segment.name)
+                .any(is_lost)
+            {
                 "truncated or overwritten"
             } else {
                 continue;
@@ -339,7 +344,7 @@ impl Wal {
             let path = segment.path.clone();
             return Err(Error::Displaced { path, how });
         }
-        self.checked_mark = self.marks.last().copied();
+        self.checked_sample = self.samples.last().copied();
         Ok(())
     }
 
@@ -479,7 +484,7 @@ impl Wal {
         let keep_from = first_after.unwrap_or(self.segments.len()).saturating_sub(1);
         self.segments.drain(..keep_from);
         let oldest = self.segments[0].name;
-        self.marks.retain(|mark| mark.segment >= oldest);
+        self.samples.retain(|sample| sample.segment >= oldest);
     }
 
     /// Returns a job that creates the file of the next segment, unless there is a spare or an unfinished job. Run it
@@ -542,23 +547,23 @@ impl Wal {
         self.no_sync = true;
     }
 
-    /// Makes the first write after each sync begin with a sync mark, so that later damage to the synced records can't
+    /// Makes the first write after each sync begin with a sync point, so that later damage to the synced records can't
     /// pass for an interrupted write. Without this, the files are byte for byte what etcd would write.
-    pub fn enable_sync_marks(&mut self) {
-        self.writes_sync_marks = true;
+    pub fn enable_sync_points(&mut self) {
+        self.writes_sync_points = true;
     }
 
-    /// Writes the sync mark that is due, instead of waiting for the next records. The mark itself needs no sync.
-    pub fn mark_synced(&mut self) -> Result<(), Error> {
+    /// Writes the sync point that is due, instead of waiting for the next records. The sync point itself needs no sync.
+    pub fn write_sync_point(&mut self) -> Result<(), Error> {
         self.check_poison()?;
-        match self.needs_sync_mark() {
+        match self.needs_sync_point() {
             true => self.encode(|_| {}),
             false => Ok(()),
         }
     }
 
-    fn needs_sync_mark(&self) -> bool {
-        self.writes_sync_marks && !self.no_sync && !self.dirty && self.to_rewrite.is_empty()
+    fn needs_sync_point(&self) -> bool {
+        self.writes_sync_points && !self.no_sync && !self.dirty && self.to_rewrite.is_empty()
     }
 
     /// Overrides the default segment size of [`SEGMENT_BYTES`], for tests and the simulator. etcd can read segments of
@@ -569,7 +574,7 @@ impl Wal {
 
     /// Writes any deferred hard state and syncs. Also removes the spare and erases the leftovers of a failed write.
     pub fn close(mut self) -> Result<(), Error> {
-        let mut result = self.sync().and_then(|()| self.mark_synced());
+        let mut result = self.sync().and_then(|()| self.write_sync_point());
         if !matches!(&result, Err(error) if error.is_poison()) {
             result = self.clean_tail().and(result);
         }
@@ -598,13 +603,13 @@ impl Wal {
     fn encode(&mut self, records: impl FnOnce(&mut Encoder<'_>)) -> Result<(), Error> {
         self.clean_tail()?;
         self.buf.clear();
-        let needs_sync_mark = self.needs_sync_mark();
+        let needs_sync_point = self.needs_sync_point();
         let mut encoder = Encoder {
             buf: &mut self.buf,
             crc: self.crc,
         };
-        if needs_sync_mark {
-            encoder.sync_mark(self.offset);
+        if needs_sync_point {
+            encoder.sync_point(self.offset);
         }
         records(&mut encoder);
         let crc = encoder.crc;
@@ -624,9 +629,9 @@ impl Wal {
         let segment = tail.name;
         self.offset += self.buf.len() as u64;
         if let Some(&bytes) = self.buf.last_chunk() {
-            let offset = self.offset - MARK_BYTES as u64;
-            self.marks.retain(|mark| mark.segment != segment);
-            self.marks.push(Mark {
+            let offset = self.offset - SAMPLE_BYTES as u64;
+            self.samples.retain(|sample| sample.segment != segment);
+            self.samples.push(Sample {
                 segment,
                 offset,
                 bytes,

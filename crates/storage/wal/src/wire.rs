@@ -22,11 +22,11 @@ pub(crate) const SNAPSHOT: i64 = 5;
 /// The size of the length field before each record.
 pub(crate) const LENGTH_BYTES: u64 = 8;
 
-/// The size of a sync mark with its length field and its padding.
-pub(crate) const SYNC_MARK_BYTES: usize = 24;
+/// The size of a sync point with its length field and its padding.
+pub(crate) const SYNC_POINT_BYTES: usize = 24;
 
-/// The key of the field that makes a checksum record a sync mark: field 100, which etcd doesn't know, with 32 bits.
-const SYNC_MARK_KEY: [u8; 2] = [0xa5, 0x06];
+/// The key of the field that makes a checksum record a sync point: field 100, which etcd doesn't know, with 32 bits.
+const SYNC_POINT_KEY: [u8; 2] = [0xa5, 0x06];
 
 /// The nesting limit for unknown protobuf groups, which keeps a damaged record from overflowing the stack.
 const GROUP_DEPTH_MAX: u32 = 64;
@@ -65,16 +65,16 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Result<RawRecord, Malformed> {
     Ok(record)
 }
 
-/// Whether `frame` is a sync mark that was written at `offset`, whatever its length field says. A copy of a WAL in a
-/// client's value has its marks at other offsets.
-pub(crate) fn is_sync_mark(frame: &[u8], offset: u64) -> bool {
+/// Whether `frame` is a sync point that was written at `offset`, whatever its length field says. A copy of a WAL in a
+/// client's value has its sync points at other offsets.
+pub(crate) fn is_sync_point(frame: &[u8], offset: u64) -> bool {
     let record = &frame[LENGTH_BYTES as usize..];
-    let field = sync_mark_field(offset);
+    let field = sync_point_field(offset);
     record.starts_with(&[1 << 3, CRC as u8]) && record.windows(field.len()).any(|found| found == field)
 }
 
-fn sync_mark_field(offset: u64) -> [u8; 6] {
-    let [a, b] = SYNC_MARK_KEY;
+fn sync_point_field(offset: u64) -> [u8; 6] {
+    let [a, b] = SYNC_POINT_KEY;
     let [c, d, e, f, ..] = offset.to_le_bytes();
     [a, b, c, d, e, f]
 }
@@ -243,8 +243,8 @@ impl Encoder<'_> {
         self.frame(CRC, false, &[], &[]);
     }
 
-    pub(crate) fn sync_mark(&mut self, offset: u64) {
-        self.frame(CRC, false, &sync_mark_field(offset), &[]);
+    pub(crate) fn sync_point(&mut self, offset: u64) {
+        self.frame(CRC, false, &sync_point_field(offset), &[]);
     }
 
     pub(crate) fn metadata(&mut self, metadata: &[u8]) {

@@ -1,4 +1,4 @@
-//! Sync marks, and the scrub that finds damage while the WAL is open.
+//! Sync points, and the scrub that finds damage while the WAL is open.
 
 use disk::mem::MemDisk;
 use disk::{Disk, Open};
@@ -12,7 +12,7 @@ const ENTRIES: u64 = 12;
 fn sample(segment_bytes: u64) -> (MemDisk, Wal) {
     let memory = memory();
     let mut wal = Wal::create(&memory.shared(), dir(), b"metadata").unwrap();
-    wal.enable_sync_marks();
+    wal.enable_sync_points();
     wal.set_segment_bytes(segment_bytes);
     (1..=ENTRIES).for_each(|index| save(&mut wal, index));
     (memory, wal)
@@ -39,10 +39,10 @@ fn scrub(wal: &Wal) -> Scrubbed {
 }
 
 #[test]
-fn a_lost_sector_before_a_sync_mark_is_damage() {
+fn a_lost_sector_before_a_sync_point_is_damage() {
     for sector in 1.. {
         let (memory, mut wal) = sample(wal::SEGMENT_BYTES);
-        wal.mark_synced().unwrap();
+        wal.write_sync_point().unwrap();
         drop(wal);
         if (sector + 1) * 512 + 24 > content(&memory, &segment(FIRST)).len() as u64 {
             return assert!(sector > ENTRIES);
@@ -62,7 +62,7 @@ fn a_lost_sector_before_a_sync_mark_is_damage() {
 }
 
 #[test]
-fn a_lost_sector_in_unsynced_writes_is_not_damage_even_if_a_value_has_marks() {
+fn a_lost_sector_in_unsynced_writes_is_not_damage_even_if_a_value_has_sync_points() {
     for sector in 1..20 {
         let (memory, mut wal) = sample(wal::SEGMENT_BYTES);
         let synced = content(&memory, &segment(FIRST));
@@ -71,7 +71,7 @@ fn a_lost_sector_in_unsynced_writes_is_not_damage_even_if_a_value_has_marks() {
             let value = [&[1; 8][..shift], &synced[..]].concat();
             wal.append(None, &[entry(1, ENTRIES + 1 + shift as u64, value)])
                 .unwrap();
-            wal.mark_synced().unwrap();
+            wal.write_sync_point().unwrap();
         }
         drop(wal);
         zero_sector(&memory, FIRST, (synced.len() as u64 / 512 + sector) * 512);
@@ -81,7 +81,7 @@ fn a_lost_sector_in_unsynced_writes_is_not_damage_even_if_a_value_has_marks() {
 }
 
 #[test]
-fn salvaging_finds_no_gap_at_a_mark() {
+fn salvaging_finds_no_gap_at_a_sync_point() {
     let (memory, _wal) = sample(3000);
     wal::salvage(&memory, dir(), &mut |found| {
         assert!(!matches!(found, Salvaged::Gap))

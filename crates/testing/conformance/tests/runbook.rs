@@ -333,7 +333,7 @@ fn only_a_lone_member_is_rebuilt_from_a_wal_that_has_lost_entries() {
     let harness = Harness::find();
     let check = |members: usize| {
         let mut cluster = Cluster::own(&harness, "forgotten", members);
-        // Like one that etcd has written, this WAL has no sync marks.
+        // Like one that etcd has written, this WAL has no sync points.
         (0..members).for_each(|at| cluster.spawn(at, &["--unsafe-no-fsync"]));
         cluster.wait(0);
         install_unit(&cluster, 0, "");

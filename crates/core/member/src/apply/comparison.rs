@@ -11,13 +11,16 @@
 //! same damage would outvote the good one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::clock::Instant;
 use api::comparison::{Digest, Report, Reports};
 use api::etcdserverpb::AlarmType;
 use api::etcdserverpb::alarm_request::AlarmAction;
+use doubts::Doubt;
 use gocompat::log::{Level, LogLine};
+use mutex::lock;
 use prost::Message;
 use state_machine::Digester;
 use types::{LogIndex, MemberId};
@@ -38,7 +41,6 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 /// The most clients that may wait for one round.
 const CLIENTS_MAX: usize = 64;
-const DISPUTE_BYTES_MAX: usize = 512;
 
 pub(super) struct Comparison {
     step: Step,
@@ -50,8 +52,8 @@ pub(super) struct Comparison {
     undecided_among: Option<BTreeSet<MemberId>>,
     /// The voters that have last reported other data than ours, unless a majority has sided with us.
     pub(super) opponents: BTreeSet<MemberId>,
-    /// What [`Config::dispute_file`] says.
-    recorded_opponents: BTreeSet<MemberId>,
+    /// The opponents that are recorded on disk, or that a job is about to record.
+    recorded_opponents: Arc<Mutex<BTreeSet<MemberId>>>,
     /// The requests that wait for the reports.
     clients: Vec<u64>,
 }
@@ -100,7 +102,11 @@ impl Comparison {
     pub(super) fn new(config: &Config, shared: &Shared, rows: &bbolt::Snapshot, now: Instant) -> Comparison {
         let is_urgent =
             !rows.is_protected() || shared.is_outvoted() || shared.counters.data_differs.get() > 0;
-        let after = is_urgent.then_some(Duration::ZERO).or(config.first_data_check());
+        let after = if is_urgent {
+            Some(Duration::ZERO)
+        } else {
+            config.first_data_check()
+        };
         Comparison {
             step: Step::Idle {
                 until: after.map(|after| now + after),
@@ -110,7 +116,7 @@ impl Comparison {
             suspect_since: None,
             undecided_among: None,
             opponents: BTreeSet::new(),
-            recorded_opponents: BTreeSet::new(),
+            recorded_opponents: Arc::default(),
             clients: Vec::new(),
         }
     }
@@ -123,12 +129,15 @@ impl Comparison {
         shared: &Shared,
         now: Instant,
     ) -> Comparison {
-        let mut bytes = [0; DISPUTE_BYTES_MAX];
-        let file = disk.open(&config.dispute_file(shared.member_id), disk::Open::Read);
-        let len = file.and_then(|file| file.read_at(&mut bytes, 0)).unwrap_or(0);
-        let (ids, _) = bytes[..len].as_chunks();
-        self.opponents = ids.iter().map(|id| MemberId(u64::from_be_bytes(*id))).collect();
-        self.recorded_opponents.clone_from(&self.opponents);
+        // A member that can't read its doubts doesn't get this far.
+        for doubt in doubts::read(disk, &config.data_dir).unwrap_or_default() {
+            if let Doubt::Disputed { member, opponent } = doubt
+                && member == shared.member_id
+            {
+                self.opponents.insert(opponent);
+            }
+        }
+        lock(&self.recorded_opponents).clone_from(&self.opponents);
         if !self.opponents.is_empty() {
             shared.counters.data_differs.set(1);
             self.hurry(now);
@@ -187,25 +196,19 @@ impl ApplyStage {
             self.judge(router);
         } else if !self.shared.is_ready() {
             // The quorum that we lack may depend on a member that is waiting for this comparison.
-            self.shared
-                .counters
-                .comparisons
-                .add((!has_partner || self.shared.is_readable()).into());
+            if !has_partner || self.shared.is_readable() {
+                self.shared.counters.comparisons.add(1);
+            }
             self.comparison.step = Step::Idle {
                 until: Some(self.now + RETRY_MIN),
             };
         } else if has_partner || !self.comparison.clients.is_empty() {
             self.comparison.step = Step::Proposing;
             self.propose_report(Report::default(), router);
+        } else if is_alone {
+            self.conclude(Standing::Agrees, router);
         } else {
-            self.conclude(
-                if is_alone {
-                    Standing::Agrees
-                } else {
-                    Standing::Unknown
-                },
-                router,
-            );
+            self.conclude(Standing::Unknown, router);
         }
     }
 
@@ -242,29 +245,28 @@ impl ApplyStage {
     /// Tells the other threads and the next start about the opponents.
     pub(super) fn record_dispute(&mut self, router: &dyn Router) {
         self.publish_dispute();
-        let state = &mut self.comparison;
+        let recorded = self.comparison.recorded_opponents.clone();
         // The member of a journal gets a new ID at each start.
-        if state.opponents == state.recorded_opponents || self.shared.journal.is_some() {
+        if self.comparison.opponents == *lock(&recorded) || self.shared.journal.is_some() {
             return;
         }
-        state.recorded_opponents.clone_from(&state.opponents);
-        let ids = Vec::from_iter(state.opponents.iter().flat_map(|id| id.0.to_be_bytes()));
-        let content = Some(ids).filter(|ids| !ids.is_empty());
-        self.record(self.config.dispute_file(self.shared.member_id), content, router);
+        lock(&recorded).clone_from(&self.comparison.opponents);
+        let member = self.shared.member_id;
+        self.update_doubts(router, move |doubts| {
+            doubts.retain(|doubt| !matches!(doubt, Doubt::Disputed { .. }));
+            for &opponent in lock(&recorded).iter() {
+                doubts.insert(Doubt::Disputed { member, opponent });
+            }
+        });
     }
 
-    /// Writes a small file in the background, or removes it.
-    fn record(&self, path: std::path::PathBuf, content: Option<Vec<u8>>, router: &dyn Router) {
+    /// Changes the recorded doubts in the background. Jobs can overtake each other, so `change` has to look up the
+    /// latest state when it runs.
+    fn update_doubts(&self, router: &dyn Router, change: impl FnOnce(&mut BTreeSet<Doubt>) + Send + 'static) {
         let disk = self.disk.clone();
+        let config = self.config.clone();
         router.job(Job::new(JobKind::Purge, move |router: &dyn Router| {
-            let changed = match content {
-                Some(content) => disk.open(&path, disk::Open::Truncate).and_then(|file| {
-                    file.write_at(&content, 0)?;
-                    file.sync_all()
-                }),
-                None => disk.remove_file(&path),
-            };
-            if let Err(error) = changed.and_then(|()| disk::sync_parent(&*disk, &path)) {
+            if let Err(error) = doubts::update(&*disk, &config.data_dir, change) {
                 router.log(LogLine::warn("failed to record the comparison").with("error", error.to_string()));
             }
         }));
@@ -320,7 +322,8 @@ impl ApplyStage {
     pub(super) fn take_report(&mut self, index: LogIndex, report: Report, router: &dyn Router) {
         let members = &self.replica.machine.membership().members;
         let from = MemberId(report.member_id);
-        if report == Report::default() && members.contains_key(&self.shared.member_id) {
+        let begins_round = report == Report::default();
+        if begins_round && members.contains_key(&self.shared.member_id) {
             router.measure(crate::Measure::AppliedBatch(self.position()));
             self.publish(router);
             let voters = self.voters();
@@ -436,29 +439,39 @@ impl ApplyStage {
         }
         self.record_dispute(router);
         self.shared.counters.comparisons.add(1);
-        let connected = self.connected_voters();
+        self.send_reports_to_clients();
+        self.schedule_comparison(standing);
+    }
+
+    fn send_reports_to_clients(&mut self) {
         let state = &mut self.comparison;
-        let reports = Vec::from_iter(
-            state
-                .round
-                .iter()
-                .flat_map(|round| round.reports.values().copied()),
-        );
+        let reports = match &state.round {
+            Some(round) => round.reports.values().copied().collect(),
+            None => Vec::new(),
+        };
         let response = bytes::Bytes::from(Reports { reports }.encode_to_vec());
         for id in state.clients.drain(..) {
             self.replies
                 .push(id, FrontendEvent::Done(id, Ok(response.clone())));
         }
+    }
+
+    fn schedule_comparison(&mut self, standing: Standing) {
+        let connected = self.connected_voters();
+        let state = &mut self.comparison;
         let interval = self
             .config
             .first_data_check()
             .map(|_| self.config.data_check_interval);
         let pause = if standing == Standing::Agrees {
-            (state.retry, state.suspect_since, state.undecided_among) = (RETRY_MIN, None, None);
+            state.retry = RETRY_MIN;
+            state.suspect_since = None;
+            state.undecided_among = None;
             interval
         } else {
             let pause = state.retry;
-            (state.retry, state.undecided_among) = (RETRY_MAX.min(2 * pause), Some(connected));
+            state.retry = RETRY_MAX.min(2 * pause);
+            state.undecided_among = Some(connected);
             Some(pause)
         };
         state.step = Step::Idle {
@@ -482,9 +495,16 @@ impl ApplyStage {
             return;
         }
         self.shared.set_outvoted(is_outvoted);
-        // The marker keeps a restarted member from serving until it has compared again.
-        let marker = self.config.outvoted_marker(self.shared.member_id);
-        self.record(marker, is_outvoted.then(Vec::new), router);
+        // The record keeps a restarted member from serving until it has compared again.
+        let shared = self.shared.clone();
+        self.update_doubts(router, move |doubts| {
+            let doubt = Doubt::Outvoted(shared.member_id);
+            if shared.is_outvoted() {
+                doubts.insert(doubt);
+            } else {
+                doubts.remove(&doubt);
+            }
+        });
         if !is_outvoted {
             return router.log(LogLine::info("this member has the same data as the others again"));
         }

@@ -147,11 +147,9 @@ impl ApplyStage {
         self.defrag.stepping || self.defrag.paused.is_some() || !self.defrag.ids.is_empty()
     }
 
-    /// Begins a background defragmentation and logs `why`, unless that is turned off or one is running. Returns whether
-    /// it has begun.
+    /// Begins a background defragmentation and logs `why`, unless one is running. Returns whether it has begun.
     pub(super) fn shrink_in_background(&mut self, why: &'static str, router: &dyn Router) -> bool {
-        if !self.config.auto_shrink || self.is_defragmenting() || !matches!(self.installing, Installing::Idle)
-        {
+        if self.is_defragmenting() || !matches!(self.installing, Installing::Idle) {
             return false;
         }
         router.log(with_sizes(LogLine::info(why), self.replica.machine.store().db()));

@@ -64,7 +64,10 @@ impl ApplyStage {
         let own = match hashed.result {
             Ok(None) => return hash_step(hashed.hash, hashed.purpose, router),
             Ok(Some(own)) if !missing.is_empty() => own,
-            _ => return self.key_check.step = Step::Idle,
+            _ => {
+                self.key_check.step = Step::Idle;
+                return;
+            }
         };
         for &to in &missing {
             let revision = revision_to_ask(&own);
@@ -75,12 +78,15 @@ impl ApplyStage {
                 timeout,
             });
         }
-        let is_voter = !self.shared.raft_status.is_learner();
+        let mut hashes = BTreeMap::new();
+        if !self.shared.raft_status.is_learner() {
+            hashes.insert(self.shared.member_id, own.hash);
+        }
         self.key_check.step = Step::Asking {
             own,
             is_stable: hashed.hash.is_stable(),
             missing,
-            hashes: BTreeMap::from_iter(is_voter.then_some((self.shared.member_id, own.hash))),
+            hashes,
         };
     }
 

@@ -758,7 +758,7 @@ impl ApplyStage {
                 Err(error) => shared.chores.failed(task, &error, router),
             };
             if shared.is_ready() {
-                crate::other_history::remove_markers(&*disk, &config);
+                crate::leader_check::forget_settled_doubts(&*disk, &config, shared.member_id);
             }
             if config.wals_max > 0 {
                 log(

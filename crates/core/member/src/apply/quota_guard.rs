@@ -51,9 +51,8 @@ impl ApplyStage {
         let is_compacting = self.is_compaction_unfinished();
         self.shared.counters.is_compacting.set(is_compacting.into());
         let written = self.written_bytes();
-        if self.stopping
-            || self.now < self.quota_guard.check_at && written < self.quota_guard.check_at_written
-        {
+        let is_due = self.now >= self.quota_guard.check_at || written >= self.quota_guard.check_at_written;
+        if self.stopping || !is_due {
             return;
         }
         let guarded = self.guarded_quota();
@@ -104,7 +103,7 @@ impl ApplyStage {
             true => self.shared.own_guarded_quota,
             false => self.shared.guarded_quota_of(id),
         };
-        // `None` is the smallest.
+        // `None` sorts first, so a single voter without the guard turns it off.
         self.voters().into_iter().map(quota_of).min()?
     }
 

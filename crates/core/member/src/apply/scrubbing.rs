@@ -25,6 +25,8 @@ const SCRUB_PAGES: u64 = 256;
 const SCRUB_PAUSE: Duration = Duration::from_secs(1);
 const PROTECT_PAGES: u64 = 1024;
 const PROTECT_PAUSE: Duration = Duration::from_millis(50);
+/// With a short `--data-check-interval`, a scrub's pauses shrink so that this many fit into it.
+const SCRUB_STEPS_MIN: u32 = 1000;
 /// A pause is at least this many times as long as its step, so that a slow disk is mostly left to the clients.
 const PAUSE_FACTOR: u32 = 9;
 const RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -64,7 +66,8 @@ impl Scrubbing {
     /// Lets the data file get its checksums, now that we have no reason to doubt its content.
     pub(super) fn add_checksums(&mut self, now: Instant) {
         if !matches!(self.paused.as_deref(), Some(Pass::Protect(_))) {
-            (self.may_protect, self.step_at) = (true, Some(now));
+            self.may_protect = true;
+            self.step_at = Some(now);
         }
     }
 }
@@ -156,7 +159,7 @@ impl ApplyStage {
                 RETRY_AFTER
             }
             (Err(error), _) => return Err(mvcc::Error::Backend(error).into()),
-            (Ok(false), Pass::Scrub(_)) => SCRUB_PAUSE.min(interval / 1000),
+            (Ok(false), Pass::Scrub(_)) => SCRUB_PAUSE.min(interval / SCRUB_STEPS_MIN),
             (Ok(false), Pass::Protect(protect)) => {
                 counters.protected_bytes.set(protect.read_bytes());
                 self.release_old_pages(router);
@@ -178,7 +181,10 @@ impl ApplyStage {
                 return Ok(());
             }
         };
-        self.scrubbing.may_protect &= matches!(*pass, Pass::Scrub(_));
+        // A pass that is already adding checksums needn't start over.
+        if matches!(*pass, Pass::Protect(_)) {
+            self.scrubbing.may_protect = false;
+        }
         self.scrubbing.paused = Some(pass);
         self.scrubbing.step_at = Some(self.now + pause.max(took * PAUSE_FACTOR));
         Ok(())

@@ -35,8 +35,8 @@ use crate::data_file_opening::{find_free_pages, repair_membership, storage_versi
 use crate::error::Error;
 use crate::frontend::FrontendConfig;
 use crate::ids::{self, IdSource};
+use crate::leader_check::{self, Guard};
 use crate::message::ToRaft;
-use crate::other_history::{self, Guard};
 use crate::raft_stage::RaftStage;
 use crate::raft_stage::catch_up_reader::CatchUpReader;
 use crate::router::Router;
@@ -183,7 +183,7 @@ struct Identity {
 }
 
 /// What the apply stage needs to know about the entries that were applied before the start. See [`Parts`].
-struct History {
+struct AppliedEarlier {
     window: VersionWindow,
     snapshot_index: LogIndex,
     is_restored: bool,
@@ -265,11 +265,9 @@ impl Loaded {
         shared.evicted = identity.evicted;
         shared.raft_status.set_election_timeout(config.election_timeout());
         shared.set_wall_clock(startup.now, startup.unix_ms);
-        let marker = config.outvoted_marker(identity.member_id);
-        let was_outvoted = disk
-            .metadata(&marker)
-            .map_err(|error| Error::io(&marker, error))?
-            .is_some();
+        let recorded = doubts::read(&**disk, &config.data_dir)
+            .map_err(|error| Error::io(&doubts::path(&config.data_dir), error))?;
+        let was_outvoted = recorded.contains(&doubts::Doubt::Outvoted(identity.member_id));
         shared.set_outvoted(was_outvoted && config.first_data_check().is_some());
         if is_sidelined {
             shared.set_sidelined();
@@ -294,7 +292,7 @@ impl Loaded {
         self,
         disk: &Arc<dyn Disk>,
         (raft, wal): (ConsensusStage, LogStage),
-        history: History,
+        earlier: AppliedEarlier,
         Startup { now, unix_ms, seed }: Startup,
     ) -> Member {
         let config = self.config;
@@ -307,12 +305,12 @@ impl Loaded {
                 shared: shared.clone(),
                 config: config.clone(),
                 disk: disk.clone(),
-                window: history.window,
+                window: earlier.window,
                 storage_version: self.storage_version,
-                snapshot_index: history.snapshot_index,
-                is_restored: history.is_restored,
+                snapshot_index: earlier.snapshot_index,
+                is_restored: earlier.is_restored,
                 checkpoint: self.checkpoint,
-                applied_bytes: history.applied_bytes,
+                applied_bytes: earlier.applied_bytes,
             },
             now,
         );
@@ -369,7 +367,7 @@ fn assemble(
     shared.raft_status.set_leader(raft.term(), MemberId::NONE);
     let guard = Guard::new(
         &raft,
-        other_history::is_freshly_restored(&loaded.views.peek()),
+        leader_check::is_freshly_restored(&loaded.views.peek()),
         shared.ids(shared.fronts),
         disk.clone(),
         config,
@@ -385,7 +383,7 @@ fn assemble(
     );
     let wal =
         WalStage::new(disk.clone(), config.wal_dir(), config.snap_dir(), shared, log.wal).with_scrubs(config);
-    let history = History {
+    let earlier = AppliedEarlier {
         window: log.window,
         snapshot_index: log.snapshot_index,
         is_restored: log.is_restored,
@@ -395,7 +393,7 @@ fn assemble(
         ConsensusStage::Raft(Box::new(raft)),
         LogStage(Some(Box::new(wal))),
     );
-    Ok(loaded.into_member(disk, stages, history, startup))
+    Ok(loaded.into_member(disk, stages, earlier, startup))
 }
 
 fn raft_config(config: &Config, member_id: MemberId, seed: u64) -> raft::Config {

@@ -77,8 +77,7 @@ pub(super) fn open_with_log(
     // Every commit of a key also records its index. If that row can't be found, a replay of the WAL would apply all
     // entries a second time.
     if let Some(db) = held.as_ref().filter(|_| !has_received && index == LogIndex::ZERO)
-        && crate::other_history::has_revisions(&db.snapshot())
-            .map_err(|error| Error::damaged(&path, error))?
+        && crate::leader_check::has_revisions(&db.snapshot()).map_err(|error| Error::damaged(&path, error))?
     {
         return Err(Error::damaged(&path, "it has keys, but no consistent index"));
     }

@@ -305,7 +305,7 @@ pub(super) fn open(
     // the restore and does not belong with this file.
     let is_restored_alone = known.applied_term == Term(1)
         && newest.index == LogIndex::ZERO
-        && crate::other_history::has_revisions(&rows).map_err(damaged)?;
+        && crate::leader_check::has_revisions(&rows).map_err(damaged)?;
     let is_foreign = is_restored_alone
         || applied > LogIndex::ZERO && wal::has_other_members(&start, &seen, &known.conf_state.voters);
     known.repair(&seen, config);
@@ -655,7 +655,7 @@ fn check_data_file(
 
 fn set_up(wal: &mut Wal, config: &Config) {
     wal.set_segment_bytes(config.segment_bytes);
-    wal.enable_sync_marks();
+    wal.enable_sync_points();
     if config.unsafe_no_fsync {
         wal.set_unsafe_no_sync();
     }

@@ -14,7 +14,8 @@ pub(super) struct ElectionClock {
     /// that raft takes to notice that it has lost its leader or its quorum.
     counted: u32,
     /// The ticks that were left out in the current period, and in the previous one.
-    skipped: [u32; 2],
+    skipped: u32,
+    skipped_before: u32,
 }
 
 impl ElectionClock {
@@ -22,7 +23,8 @@ impl ElectionClock {
         ElectionClock {
             election_ticks,
             counted: 0,
-            skipped: [0; 2],
+            skipped: 0,
+            skipped_before: 0,
         }
     }
 
@@ -30,12 +32,13 @@ impl ElectionClock {
     /// Ticks count again once it exceeds `patience`.
     pub(super) fn tick(&mut self, sync_ticks: u64, patience: u64) -> bool {
         if (2..=patience).contains(&sync_ticks) {
-            self.skipped[0] = self.skipped[0].saturating_add(1);
+            self.skipped = self.skipped.saturating_add(1);
             return false;
         }
         self.counted += 1;
         if self.counted == 2 * self.election_ticks {
-            (self.counted, self.skipped) = (0, [0, self.skipped[0]]);
+            self.counted = 0;
+            self.skipped_before = std::mem::take(&mut self.skipped);
         }
         true
     }
@@ -43,7 +46,7 @@ impl ElectionClock {
     /// The length of the election timeout, including the ticks that were left out. The last two timeouts together have taken
     /// at most twice this long.
     pub(super) fn timeout_ticks(&self) -> u32 {
-        let skipped = self.skipped[0].saturating_add(self.skipped[1]);
+        let skipped = self.skipped.saturating_add(self.skipped_before);
         self.election_ticks.saturating_add(skipped.div_ceil(2))
     }
 }

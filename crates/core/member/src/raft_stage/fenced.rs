@@ -16,7 +16,7 @@ pub(super) fn admits(message: &mut Message) -> bool {
             message.entries.retain(is_harmless);
             !message.entries.is_empty()
         }
-        MessageKind::ReadIndex => crate::other_history::is_probe(message),
+        MessageKind::ReadIndex => crate::leader_check::is_probe(message),
         _ => true,
     }
 }

@@ -38,11 +38,11 @@ use types::{LogIndex, MemberId, Term};
 use crate::config::Config;
 use crate::convert::{wal_entry, wal_hard_state};
 use crate::error::Fatal;
+use crate::leader_check::{Guard, Verdict};
 use crate::message::{
     CommittedBatch, FrontendEvent, FullDisk, Leadership, RaftRequest, SaveBatch, ToApply, ToFront, ToRaft,
     ToWal,
 };
-use crate::other_history::{Guard, Verdict};
 use crate::peer;
 use crate::raft_extensions;
 use crate::raft_stage::catch_up_reader::CatchUpReader;
@@ -93,7 +93,7 @@ const TICK_ADVANCE_WINDOW: Duration = Duration::from_secs(5);
 /// The raft stage.
 pub struct RaftStage {
     raft: Raft,
-    history: Guard,
+    leader_check: Guard,
     replica_gate: ReplicaGate,
     catch_up_reader: CatchUpReader,
     shared: Arc<Shared>,
@@ -178,7 +178,7 @@ impl RaftStage {
     /// `committed_bytes` is the size of the applied entries that `raft` holds.
     pub(crate) fn new(
         mut raft: Raft,
-        history: Guard,
+        leader_check: Guard,
         catch_up_reader: CatchUpReader,
         shared: Arc<Shared>,
         config: &Config,
@@ -188,7 +188,7 @@ impl RaftStage {
         raft.enable_catch_up_reads();
         RaftStage {
             raft,
-            history,
+            leader_check,
             replica_gate: ReplicaGate::default(),
             catch_up_reader,
             proposals: ProposalQueue::new(
@@ -260,7 +260,7 @@ impl RaftStage {
         self.campaign();
         self.transfer_before_stop(now, router);
         self.drain_outputs(now, router);
-        self.history.send_acknowledgements(router);
+        self.leader_check.send_acknowledgements(router);
         self.compact(now);
         self.finish_stop(router);
     }
@@ -321,7 +321,8 @@ impl RaftStage {
             ToRaft::ClusterVersionLowered => self.was_downgraded = true,
             ToRaft::Peer(message) => self.take_message(*message, now, router),
             ToRaft::ForeignSnapshot { from, term } => {
-                self.history.refuse_snapshot(from, term, &self.raft, now, router);
+                self.leader_check
+                    .refuse_snapshot(from, term, &self.raft, now, router);
             }
             ToRaft::Unreachable { id } => self.raft.report_unreachable(id),
             ToRaft::Down { id } => self.report_down(id, now),
@@ -399,23 +400,23 @@ impl RaftStage {
         if message.kind == raft::MessageKind::AppendResponse
             && (message.to, message.term, status.leader()) == (own, self.raft.term(), own)
         {
-            let ahead = self.history.followers_ahead(&message, &self.raft);
+            let ahead = self.leader_check.followers_ahead(&message, &self.raft);
             status.set_follower_ahead(ahead.first().copied());
             if ahead.contains(&message.from) && message.index <= self.raft.last_index() {
                 return;
             }
         }
-        match self.history.examine(&mut message, &self.raft, now, router) {
+        match self.leader_check.examine(&mut message, &self.raft, now, router) {
             Verdict::Pass => {}
             Verdict::Drop => return,
-            Verdict::Stop { reason, marker } => {
+            Verdict::Stop { reason, doubt } => {
                 let shared = self.shared.clone();
                 let fatal = Fatal::new(&self.fatal_source, &reason);
-                let write_marker = self.history.marker_writer(marker);
-                // Write the marker file in a job, because this stage must not wait for a disk. Until the job
+                let write_doubt = self.leader_check.doubt_writer(doubt);
+                // Record the doubt in a job, because this stage must not wait for a disk. Until the job
                 // stops the member, we keep dropping this leader's messages.
                 return router.job(Job::new(JobKind::Read, move |router: &dyn Router| {
-                    write_marker();
+                    write_doubt();
                     fail(&shared, router, fatal);
                 }));
             }
@@ -424,7 +425,7 @@ impl RaftStage {
             self.shared.raft_status.set_transfer_term(term);
         }
         if let Some(silence) = &mut self.silence {
-            silence.note_marks(&message, now);
+            silence.note_flags(&message, now);
         }
         let had_leader = self.raft.soft_state().leader != MemberId::NONE;
         match self.raft.step(message) {
@@ -722,7 +723,7 @@ impl RaftStage {
         }
         failpoint!("raftBeforeLeaderSend" if self.leads());
         let mut waiting = Vec::new();
-        self.history.observe(&output);
+        self.leader_check.observe(&output);
         self.proposals.report_lost(&output, self.raft.term(), now, router);
         for message in self.returns.take_due(&self.raft, now) {
             peer::send(message, router);

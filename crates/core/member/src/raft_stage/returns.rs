@@ -18,9 +18,15 @@ use crate::raft_extensions;
 
 pub(super) struct Returns {
     patience: Duration,
-    /// The bound proposals that we have lately received as the leader of `term`: when, from whom, and their request IDs.
-    recent: VecDeque<(Instant, MemberId, u64)>,
+    /// The bound proposals that we have lately received as the leader of `term`, oldest first.
+    recent: VecDeque<Received>,
     term: Term,
+}
+
+struct Received {
+    at: Instant,
+    from: MemberId,
+    request_id: u64,
 }
 
 impl Returns {
@@ -43,7 +49,11 @@ impl Returns {
         }
         self.forget_old(now);
         self.term = message.term;
-        self.recent.extend(ids.map(|id| (now, message.from, id)));
+        self.recent.extend(ids.map(|request_id| Received {
+            at: now,
+            from: message.from,
+            request_id,
+        }));
         None
     }
 
@@ -54,8 +64,11 @@ impl Returns {
             return Vec::new();
         }
         let mut senders = BTreeMap::<_, Vec<_>>::new();
-        for (_, from, id) in std::mem::take(&mut self.recent) {
-            senders.entry(from).or_default().push(id);
+        for received in std::mem::take(&mut self.recent) {
+            senders
+                .entry(received.from)
+                .or_default()
+                .push(received.request_id);
         }
         Vec::from_iter(
             senders
@@ -65,7 +78,9 @@ impl Returns {
     }
 
     fn forget_old(&mut self, now: Instant) {
-        let old = self.recent.partition_point(|(at, ..)| *at + self.patience < now);
+        let old = self
+            .recent
+            .partition_point(|received| received.at + self.patience < now);
         self.recent.drain(..old);
     }
 }

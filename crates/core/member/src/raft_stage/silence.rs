@@ -14,6 +14,12 @@ use crate::raft_extensions;
 
 /// A silence is suspicious once it has lasted this many times as long as any that we remember.
 const MARGIN: u32 = 3;
+/// However punctual the leader has been, we expect pauses of this fraction of the election timeout.
+const USUAL_PAUSE_DIVISOR: u32 = 10;
+/// A gap of this fraction of the election timeout comes close to the shortest suspicious silence.
+const NEAR_ALARM_DIVISOR: u32 = 4;
+/// For this many election timeouts, an alarm may still turn out to be false.
+const ALARM_TIMEOUTS: u32 = 2;
 /// We only suspect a leader after we have listened for this many election timeouts.
 const LEARNING_TIMEOUTS: u32 = 5;
 /// A pause is remembered for between one and two times this many election timeouts.
@@ -58,14 +64,17 @@ impl Silence {
     }
 
     /// Notes what a message from any member says about early elections.
-    pub(super) fn note_marks(&mut self, message: &Message, now: Instant) {
+    pub(super) fn note_flags(&mut self, message: &Message, now: Instant) {
         // Nobody tells a leader that it is suspected, so it assumes an alarm after any gap that comes close to causing one.
-        if (self.last_message.replace(now)).is_some_and(|before| now - before > self.election_timeout / 4) {
+        if let Some(before) = self.last_message.replace(now)
+            && now - before > self.election_timeout / NEAR_ALARM_DIVISOR
+        {
             self.alarmed_at = Some(now);
         }
         match (message.kind, raft_extensions::accepts_early_elections(message)) {
             (MessageKind::Heartbeat, is_invited) if message.term >= self.heartbeat_term => {
-                (self.heartbeat_term, self.is_invited) = (message.term, is_invited);
+                self.heartbeat_term = message.term;
+                self.is_invited = is_invited;
             }
             (MessageKind::HeartbeatResponse, false) => self.invites_from = now + self.election_timeout,
             _ => {}
@@ -81,17 +90,15 @@ impl Silence {
     /// Whether a recent alarm may have left a member behind: a leader that returns, or a follower that has ignored it.
     pub(super) fn may_be_false_alarm(&self, now: Instant) -> bool {
         self.alarmed_at
-            .is_some_and(|at| now < at + 2 * self.election_timeout)
+            .is_some_and(|at| now < at + ALARM_TIMEOUTS * self.election_timeout)
     }
 
     /// Notes a message from the leader of `term`.
     pub(super) fn hear(&mut self, term: Term, now: Instant) {
         self.learned_at
             .get_or_insert(now + self.election_timeout * LEARNING_TIMEOUTS);
-        if let Some((_, before)) = self
-            .heard
-            .replace((term, now))
-            .filter(|(heard, _)| *heard == term)
+        if let Some((heard_term, before)) = self.heard.replace((term, now))
+            && heard_term == term
         {
             self.remember(now - before);
         }
@@ -106,19 +113,22 @@ impl Silence {
         // If our own ticks are late, the leader's messages may be waiting for us, and its machine may be as busy as ours.
         let before = self.ticked.replace(now)?;
         self.remember(now - before);
-        let (_, heard) = self
-            .heard
-            .filter(|(heard, _)| *heard == term && self.heartbeat_term == term && self.is_invited)?;
+        let (heard_term, heard) = self.heard?;
+        let is_watching = heard_term == term && self.heartbeat_term == term && self.is_invited;
+        if !is_watching {
+            return None;
+        }
         let usual = self.longest[0]
             .max(self.longest[1])
-            .max(self.election_timeout / 10);
+            .max(self.election_timeout / USUAL_PAUSE_DIVISOR);
         let is_suspicious = now >= self.learned_at? && now - heard >= usual * MARGIN;
+        if !is_suspicious {
+            return None;
+        }
         // We may never learn whether the alarm was false, so each one makes us more patient.
-        is_suspicious.then(|| {
-            self.remember(now - heard);
-            self.alarmed_at = Some(now);
-            now - heard
-        })
+        self.remember(now - heard);
+        self.alarmed_at = Some(now);
+        Some(now - heard)
     }
 
     fn remember(&mut self, pause: Duration) {
@@ -157,7 +167,7 @@ mod tests {
         let response = Message::new(MessageKind::HeartbeatResponse, to, from, Term(2));
         let verdicts = [0, 200, 500].map(|ms| {
             let now = Instant::from_start(Duration::from_millis(ms));
-            silence.note_marks(&response, now);
+            silence.note_flags(&response, now);
             silence.may_be_false_alarm(now)
         });
         assert_eq!(verdicts, [false, false, true]);

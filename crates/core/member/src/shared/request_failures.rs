@@ -91,7 +91,9 @@ impl RequestFailures {
         let has_episode = &self.has_episode[kind as usize];
         if has_episode.load(Ordering::Relaxed) {
             let episode = &mut lock(&self.episodes)[kind as usize];
-            episode.iter_mut().for_each(|episode| episode.successes += 1);
+            if let Some(episode) = episode.as_mut() {
+                episode.successes += 1;
+            }
             episode.take_if(|episode| !episode.lasts(now));
             has_episode.store(episode.is_some(), Ordering::Relaxed);
         }

@@ -23,6 +23,8 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const PAUSE_PER_PREFIX: Duration = Duration::from_millis(2);
 /// The least time between two log lines about refused writes.
 const LOG_EVERY: Duration = Duration::from_secs(60);
+/// How many prefixes we log each time.
+const LOGGED_ROWS_MAX: usize = 3;
 
 /// What the background job remembers from one run to the next.
 #[derive(Default)]
@@ -63,7 +65,9 @@ impl LimitsFile {
         if let Some(path) = &config.limits_file {
             // A change only counts once two looks have found it, because a half-written file might be valid.
             let found = Some(read(disk, path));
-            if std::mem::replace(&mut self.last, found) == self.last && self.last != self.judged {
+            let is_stable = found == self.last;
+            self.last = found;
+            if is_stable && self.last != self.judged {
                 self.judged.clone_from(&self.last);
                 let adopted = self
                     .adopt(disk, config, shared, log)
@@ -77,7 +81,8 @@ impl LimitsFile {
         }
         if now >= self.report_at {
             let (rows, measured) = shared.limits.report(&views.load(), now);
-            (report.rows, self.report_at) = (rows.into(), now + PAUSE_PER_PREFIX * measured as u32);
+            report.rows = rows.into();
+            self.report_at = now + PAUSE_PER_PREFIX * measured as u32;
             self.log_refusals(&report.rows, now, log);
         }
         shared.limits_report.store(Arc::new(report));
@@ -105,8 +110,10 @@ impl LimitsFile {
             row.refused_seconds_ago
                 .is_some_and(|ago| ago < LOG_EVERY.as_secs())
         };
-        let is_due = now >= self.log_at;
-        for row in rows.iter().filter(is_new).filter(|_| is_due).take(3) {
+        if now < self.log_at {
+            return;
+        }
+        for row in rows.iter().filter(is_new).take(LOGGED_ROWS_MAX) {
             self.log_at = now + LOG_EVERY;
             let line = LogLine::warn(match row.mode {
                 Mode::Warn => "writes are exceeding a limit that only warns",
@@ -131,8 +138,11 @@ fn parse(found: &Result<Vec<u8>, String>) -> Result<Rules, String> {
 fn read(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, String> {
     let read = || {
         let file = disk.open(path, Open::Read)?;
-        let len = Some(file.len()?).filter(|len| *len <= FILE_BYTES_MAX);
-        let mut content = vec![0; len.ok_or_else(|| io::Error::other("it is larger than 1 MiB"))? as usize];
+        let len = file.len()?;
+        if len > FILE_BYTES_MAX {
+            return Err(io::Error::other("it is larger than 1 MiB"));
+        }
+        let mut content = vec![0; len as usize];
         let len = file.read_at(&mut content, 0)?;
         content.truncate(len);
         Ok(content)

@@ -111,7 +111,7 @@ impl WalStage {
     pub fn handle(&mut self, inputs: &mut Vec<ToWal>, now: Instant, router: &dyn Router) {
         if self.check_at <= now {
             self.check_in_place(now, router);
-            self.mark_synced(router);
+            self.write_sync_point(router);
         }
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry(now, router);
@@ -163,10 +163,10 @@ impl WalStage {
         false
     }
 
-    /// Records that the last writes of an idle member were synced. The mark is optional, so most errors are too.
-    fn mark_synced(&mut self, router: &dyn Router) {
+    /// Records that the last writes of an idle member were synced. The sync point is optional, so most errors are too.
+    fn write_sync_point(&mut self, router: &dyn Router) {
         if self.retry_at.is_none()
-            && let Some(Err(error)) = self.wal.as_mut().map(Wal::mark_synced)
+            && let Some(Err(error)) = self.wal.as_mut().map(Wal::write_sync_point)
             && error.is_poison()
         {
             self.fail(&error, router);
@@ -633,9 +633,11 @@ mod tests {
                     continue;
                 }
                 let left = disk.crash(1, disk::mem::CrashMode::LoseUnsynced);
-                let (marks, _) = wal::valid_snapshot_records(&left, Path::new(WAL)).unwrap();
+                let (snapshot_records, _) = wal::valid_snapshot_records(&left, Path::new(WAL)).unwrap();
                 assert_eq!(
-                    marks.last().map(|mark| mark.index),
+                    snapshot_records
+                        .last()
+                        .map(|snapshot_record| snapshot_record.index),
                     Some(LogIndex(297)),
                     "step {step}"
                 );
@@ -716,11 +718,14 @@ mod tests {
             };
             persist.handle(&mut inputs, Instant::default(), &router);
             let left = disk.crash(seed, disk::mem::CrashMode::Any);
-            let (marks, _) = wal::valid_snapshot_records(&left, Path::new(WAL)).unwrap();
-            let mark = marks.into_iter().next_back().unwrap_or_default();
-            let opened = Wal::open(&left.shared(), Path::new(WAL), &mark);
+            let (snapshot_records, _) = wal::valid_snapshot_records(&left, Path::new(WAL)).unwrap();
+            let snapshot_record = snapshot_records.into_iter().next_back().unwrap_or_default();
+            let opened = Wal::open(&left.shared(), Path::new(WAL), &snapshot_record);
             let (_, found) = opened.unwrap_or_else(|error| panic!("step {step}, seed {seed}: {error}"));
-            let last = found.entries.last().map_or(mark.index, |entry| entry.index);
+            let last = found
+                .entries
+                .last()
+                .map_or(snapshot_record.index, |entry| entry.index);
             assert!(found.hard_state.commit <= last, "step {step}, seed {seed}");
         }
     }
@@ -908,12 +913,12 @@ mod tests {
             )
         };
         assert!(messages.iter().any(refused));
-        let mark = SnapshotRecord {
+        let snapshot_record = SnapshotRecord {
             index: LogIndex(297),
             term: Term(2),
             conf_state: None,
         };
-        let (_, found) = Wal::open(&disk.shared(), Path::new(WAL), &mark).unwrap();
+        let (_, found) = Wal::open(&disk.shared(), Path::new(WAL), &snapshot_record).unwrap();
         assert!(found.snapshot_record_found);
         assert_eq!(found.entries, [entry(298)]);
     }

@@ -68,7 +68,10 @@ impl WalStage {
         };
         state.step_at = Some(now + STEP_PAUSE);
         let scrub = match std::mem::take(&mut state.step) {
-            Step::Wait(after) => return state.step_at = Some(now + after),
+            Step::Wait(after) => {
+                state.step_at = Some(now + after);
+                return;
+            }
             Step::Begin => wal.scrub().map(Box::new),
             Step::Continue(scrub) => Ok(scrub),
             Step::Discard(path) => match wal.discard(&path) {
@@ -77,7 +80,7 @@ impl WalStage {
                     return router.to_apply(ToApply::WantSnapshot(index));
                 }
                 Ok(None) => {
-                    let rest = STEP_PAUSE * 10u32.pow(counters.wal_repairs.get().min(5) as u32);
+                    let rest = rest_after(counters.wal_repairs.get());
                     state.rests_until = now + rest.min(state.interval);
                     state.step_at = Some(state.rests_until);
                     counters.wal_repairs.add(1);
@@ -125,7 +128,8 @@ impl WalStage {
             Err(error) => return self.scrub_failed(&error, now, router),
         };
         self.shared.chores.succeeded(TASK, router);
-        (self.scrubbing.step, self.scrubbing.step_at) = (step, Some(now + pause));
+        self.scrubbing.step = step;
+        self.scrubbing.step_at = Some(now + pause);
     }
 
     fn scrub_failed(&mut self, error: &wal::Error, now: Instant, router: &dyn Router) {
@@ -135,4 +139,11 @@ impl WalStage {
         self.shared.chores.failed(TASK, error, router);
         self.scrubbing.step_at = Some(now + RETRY_AFTER);
     }
+}
+
+/// The rest after a repair grows tenfold with each earlier one, from a second to about a day.
+fn rest_after(earlier_repairs: u64) -> Duration {
+    const GROWTH: u32 = 10;
+    const GROWTH_STEPS_MAX: u64 = 5;
+    STEP_PAUSE * GROWTH.pow(earlier_repairs.min(GROWTH_STEPS_MAX) as u32)
 }

@@ -107,8 +107,11 @@ impl Fencing {
     }
 
     fn announce(&self, reason: Option<Reason>) {
+        let previous = std::mem::replace(&mut *lock(&self.logged), reason);
+        if previous == reason {
+            return;
+        }
         match reason {
-            _ if std::mem::replace(&mut *lock(&self.logged), reason) == reason => {}
             None => self.log.info("this member accepts writes").emit(),
             Some(reason) => {
                 let advice = format!(

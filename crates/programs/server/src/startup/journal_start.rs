@@ -63,7 +63,14 @@ impl Waiter for Starting {
 
     fn kind(&self) -> (&'static str, Gauge) {
         let help = "Whether the journal has confirmed a round in the last three seconds, and accepts writes.";
-        (WAITING_FOR_JOURNAL, ("mainstay_journal_connected", help, 0))
+        (
+            WAITING_FOR_JOURNAL,
+            Gauge {
+                name: "mainstay_journal_connected",
+                help,
+                value: 0,
+            },
+        )
     }
 
     fn delay(&self) -> Duration {

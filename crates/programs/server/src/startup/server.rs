@@ -727,14 +727,14 @@ fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
         false => open_on_journal(setup, &dirs)?,
     };
     if member.views.load().db.damage().is_none() {
-        repair::remove_marker(&dirs);
+        repair::forget_damage(&dirs);
     }
     Ok(member)
 }
 
 /// If there is no good copy, the member starts on what it has, and only waits for one if even that is impossible.
 fn open_with_peers(setup: &mut Resolved, dirs: &recovery::Directories) -> Result<member::Member, StartError> {
-    let known = auto_cluster::inherited_damage().or_else(|| repair::marked_damage(dirs));
+    let known = auto_cluster::inherited_damage().or_else(|| repair::recorded_damage(dirs));
     let damage = match known {
         Some(damage) => damage,
         None => match open_member(setup) {
@@ -923,7 +923,6 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         downgrade_check_time: config.downgrade_check_time,
         watch_progress_interval: config.watch_progress_notify_interval,
         data_check_interval: config.data_check_interval,
-        auto_shrink: config.auto_shrink,
         auto_disarm: config.auto_disarm,
         serves_before_ready: config.serve_before_ready,
         quota_guard: config.quota_guard,

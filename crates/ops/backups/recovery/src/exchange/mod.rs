@@ -276,6 +276,11 @@ impl Directories {
         Ok(self.disk.metadata(path).map_err(Error::at(path))?.is_some())
     }
 
+    pub(crate) fn has_doubt(&self, doubt: doubts::Doubt) -> Result<bool, Error> {
+        let recorded = doubts::read(&*self.disk, &self.data).map_err(Error::at(&doubts::path(&self.data)))?;
+        Ok(recorded.contains(&doubt))
+    }
+
     pub(crate) fn create(&self, dir: &Path) -> Result<(), Error> {
         disk::create_dir_synced(&*self.disk, dir).map_err(Error::at(dir))
     }

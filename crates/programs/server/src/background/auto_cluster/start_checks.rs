@@ -52,11 +52,11 @@ pub(super) fn is_no_clone(
         .iter()
         .flat_map(|member| &member.peer_urls)
         .filter(|url| !is_listed(url));
-    match former.find(|url| {
-        wire::ask(dialer, url, &Report::of_onlooker(url))
-            .report()
-            .is_some_and(is_original)
-    }) {
+    let original = former.find(|url| {
+        let answer = wire::ask(dialer, url, &Report::of_onlooker(url));
+        answer.report().is_some_and(is_original)
+    });
+    match original {
         None => Ok(()),
         Some(url) => Err(StartError::Settings(format!(
             "this data directory comes from the cluster that is still running at {url}, which is not in the list. To move \

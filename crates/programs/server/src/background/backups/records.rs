@@ -48,7 +48,8 @@ impl Records {
     pub(super) fn tick(&mut self, report: &mut Option<Report>, now: Instant) {
         if let Some(Input::Done(_, result)) = self.supervisor.poll(report, now) {
             self.report(result.err(), now);
-            (self.is_idle, self.first_look) = (true, None);
+            self.is_idle = true;
+            self.first_look = None;
         }
         let schedule = self.common.settings.log_schedule;
         let pause = schedule.map_or(PAUSE_MAX, |schedule| schedule.interval().min(PAUSE_MAX));
@@ -60,8 +61,13 @@ impl Records {
 
     /// Tells the log and `doctor` once a replacement could have gone unnoticed for longer than we promise.
     fn report(&mut self, error: Option<Error>, now: Instant) {
-        self.failing_since = error.as_ref().map(|_| self.failing_since.unwrap_or(now));
-        let error = error.filter(|_| self.failing_since.is_some_and(|since| now >= since + PAUSE_MAX));
+        if error.is_some() {
+            self.failing_since.get_or_insert(now);
+        } else {
+            self.failing_since = None;
+        }
+        let is_overdue = self.failing_since.is_some_and(|since| now >= since + PAUSE_MAX);
+        let error = error.filter(|_| is_overdue);
         let cause = error.as_ref().map(Error::cause);
         let before = std::mem::replace(&mut lock(&self.common.status).records_failing, cause);
         if let (Some(error), None) = (error, before) {

@@ -9,15 +9,29 @@ use std::time::{Duration, Instant};
 
 use rafthttp::{HttpResponse, Responder};
 use recovery::repair::{Obstacle, Request, Witness, offer};
-use types::Term;
+use serde_json::json;
+use types::{LogIndex, Term};
 
 use crate::peers::codec::{LAGGING_HEADER, REPAIRING_HEADER};
 use crate::requests::front_thread::Common;
 
 /// How long we keep the other member waiting, in the hope of a better answer.
 const PATIENCE: Duration = Duration::from_secs(2);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 /// How long a comparison with the other voters shows that we aren't the odd one out.
 const COMPARISON_LASTS: Duration = Duration::from_secs(60);
+/// No leader has this term, so a member that has started in the meantime ignores our copy.
+const COPY_TERM: Term = Term(1);
+
+/// What we have done for the other member.
+enum Answer {
+    Offered(Witness),
+    /// Our data file, which ends with this entry, is on its way.
+    CopySent {
+        index: LogIndex,
+        term: Term,
+    },
+}
 
 /// Our latest comparison on behalf of a repair.
 enum Comparison {
@@ -29,7 +43,6 @@ enum Comparison {
 
 /// Responds from a thread of its own, because it has to read the WAL.
 pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
-    static TURN: Mutex<Comparison> = Mutex::new(Comparison::None);
     let Ok(request) = serde_json::from_slice::<Request>(body) else {
         return responder.send(HttpResponse::error(400, "the request is invalid"));
     };
@@ -38,42 +51,55 @@ pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
     }
     let common = common.clone();
     let run = move || {
-        let shared = &common.shared;
-        let until = Instant::now() + PATIENCE;
-        let is_lagging = || request.index > Some(shared.durable()) || shared.raft_status.a_disk_is_full();
-        let answer = match TURN.try_lock() {
-            Ok(mut comparison) => {
-                let is_damaged = common.views.load().db.damage().is_some();
-                while (!is_damaged && !comparison.is_recent(&common) || is_lagging())
-                    && Instant::now() < until
-                {
-                    std::thread::sleep(PATIENCE / 100);
-                }
-                answer(&common, &request, !is_damaged && comparison.is_recent(&common))
-            }
-            Err(_) => Err(Obstacle::Passing("it is answering another member".to_owned())),
-        };
-        let response = match answer {
-            Ok(witness) => HttpResponse::error(200, &serde_json::json!(witness).to_string()),
-            Err(Obstacle::Passing(text)) => HttpResponse::error(503, &text),
-            Err(Obstacle::Lasting(text)) => HttpResponse::error(409, &text),
-        };
-        responder.send(match is_lagging() {
-            true => response.with(LAGGING_HEADER, "1"),
-            false => response,
-        });
+        let mut response = encode(answer_in_turn(&common, &request));
+        if is_lagging(&common, &request) {
+            response = response.with(LAGGING_HEADER, "1");
+        }
+        responder.send(response);
     };
     // Without a thread, the connection closes, and the member asks again.
-    drop(
-        std::thread::Builder::new()
-            .name("repair-source".into())
-            .spawn(run),
-    );
+    let thread = std::thread::Builder::new().name("repair-source".into());
+    drop(thread.spawn(run));
+}
+
+fn encode(answer: Result<Answer, Obstacle>) -> HttpResponse {
+    let body = match answer {
+        Ok(Answer::Offered(witness)) => json!(witness),
+        // Version 1.2 refuses a response that doesn't look like a witness, although it makes no use of this one.
+        Ok(Answer::CopySent { index, term }) => json!({"index": index, "fingerprint": 0, "term": term}),
+        Err(Obstacle::Passing(text)) => return HttpResponse::error(503, &text),
+        Err(Obstacle::Lasting(text)) => return HttpResponse::error(409, &text),
+    };
+    HttpResponse::ok(&body.to_string())
+}
+
+/// Whether the other member can't count on us to keep the quorum while it is away.
+fn is_lagging(common: &Common, request: &Request) -> bool {
+    let lacks_entries = request.index.is_some_and(|index| index > common.shared.durable());
+    lacks_entries || common.shared.raft_status.a_disk_is_full()
+}
+
+/// Answers one member at a time, after a short wait if we have yet to compare our data or to catch up.
+fn answer_in_turn(common: &Common, request: &Request) -> Result<Answer, Obstacle> {
+    static TURN: Mutex<Comparison> = Mutex::new(Comparison::None);
+    let Ok(mut comparison) = TURN.try_lock() else {
+        return Err(Obstacle::Passing("it is answering another member".to_owned()));
+    };
+    let until = Instant::now() + PATIENCE;
+    let is_damaged = common.views.load().db.damage().is_some();
+    loop {
+        let is_compared = !is_damaged && comparison.poll(common);
+        let is_ready = (is_compared || is_damaged) && !is_lagging(common, request);
+        if is_ready || Instant::now() >= until {
+            return answer(common, request, is_compared);
+        }
+        std::thread::sleep(POLL_EVERY);
+    }
 }
 
 impl Comparison {
     /// Whether we have just compared our data with the others. Starts a comparison otherwise.
-    fn is_recent(&mut self, common: &Common) -> bool {
+    fn poll(&mut self, common: &Common) -> bool {
         let finished = common.shared.counters.comparisons.get();
         let hurry = || member::Router::to_apply(&*common.driver, member::ToApply::Compare);
         match *self {
@@ -90,7 +116,7 @@ impl Comparison {
     }
 }
 
-fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Witness, Obstacle> {
+fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Answer, Obstacle> {
     let shared = &common.shared;
     let info = common.shared.cluster_info();
     let rows = common.views.load().db.clone();
@@ -112,20 +138,19 @@ fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Witne
     };
     let usual = || common.config.data_dir.join("member/wal");
     let wal_dir = common.config.wal_dir.clone().unwrap_or_else(usual);
-    offer(&disk::RealDisk::shared(), &wal_dir, &rows, index)
+    offer(&disk::RealDisk::shared(), &wal_dir, &rows, index).map(Answer::Offered)
 }
 
-fn send_copy(common: &Common, request: &Request, db: bbolt::Snapshot) -> Result<Witness, Obstacle> {
+fn send_copy(common: &Common, request: &Request, db: bbolt::Snapshot) -> Result<Answer, Obstacle> {
     if common.shared.active_since(request.member_id).is_some() {
         return Err(Obstacle::Passing(
             "it is still connected to this member".to_owned(),
         ));
     }
     let (index, term) = mvcc::schema::consistent_index(&db).map_err(recovery::Error::from)?;
-    // No leader has term 1, so a member that has started in the meantime ignores the message.
     let from = common.shared.member_id;
     let to = request.member_id;
-    let mut message = raft::Message::new(raft::MessageKind::Snapshot, to, from, Term(1));
+    let mut message = raft::Message::new(raft::MessageKind::Snapshot, to, from, COPY_TERM);
     message.snapshot = Some(raft::Snapshot {
         index,
         term,
@@ -133,9 +158,5 @@ fn send_copy(common: &Common, request: &Request, db: bbolt::Snapshot) -> Result<
     });
     let transfer = Box::new(member::SnapshotTransfer { message, db });
     member::Router::to_peer(&*common.driver, member::ToPeer::Snapshot(transfer));
-    Ok(Witness {
-        index,
-        fingerprint: 0,
-        term: Some(term),
-    })
+    Ok(Answer::CopySent { index, term })
 }

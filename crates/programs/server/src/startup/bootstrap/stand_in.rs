@@ -28,14 +28,18 @@ const CONNECTION_MAX: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 128;
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// A gauge's name, help text and value.
-pub type Gauge = (&'static str, &'static str, u8);
+/// A metric on the stand-in's `/metrics` page.
+pub struct Gauge {
+    pub name: &'static str,
+    pub help: &'static str,
+    pub value: u8,
+}
 
-const NO_LEADER: Gauge = (
-    "etcd_server_has_leader",
-    "Whether this member knows of a leader.",
-    0,
-);
+const NO_LEADER: Gauge = Gauge {
+    name: "etcd_server_has_leader",
+    help: "Whether this member knows of a leader.",
+    value: 0,
+};
 
 /// The process that waits.
 pub trait Waiter: Send + Sync {
@@ -44,8 +48,12 @@ pub trait Waiter: Send + Sync {
 
     /// The words with which clients recognize the kind of wait, and the gauge for its alert.
     fn kind(&self) -> (&'static str, Gauge) {
-        let help = "1 while a member without data waits for its cluster.";
-        (WAITING, ("mainstay_auto_cluster_waiting", help, 1))
+        let gauge = Gauge {
+            name: "mainstay_auto_cluster_waiting",
+            help: "1 while a member without data waits for its cluster.",
+            value: 1,
+        };
+        (WAITING, gauge)
     }
 
     /// How much longer clients should stay in the backlog, because the wait is likely to be over by then.
@@ -154,9 +162,15 @@ async fn accept(listener: Listener, waiter: Arc<dyn Waiter>, log: Log) {
 
 /// An HTTP/2 GOAWAY frame with the error code REFUSED_STREAM and `reason` as its debug data (RFC 9113, section 6.8).
 fn go_away(reason: &str) -> Vec<u8> {
-    let reason = &reason.as_bytes()[..reason.len().min(HEAD_BYTES_MAX / 2)];
-    let length = (8 + reason.len() as u32).to_be_bytes();
-    [&length[1..], &[7, 0], &[0; 8], &7u32.to_be_bytes(), reason].concat()
+    const GOAWAY: u8 = 7;
+    const NO_FLAGS: u8 = 0;
+    const NO_STREAM: [u8; 4] = [0; 4];
+    const REFUSED_STREAM: u32 = 7;
+    const REASON_BYTES_MAX: usize = 8 << 10;
+    let reason = &reason.as_bytes()[..reason.len().min(REASON_BYTES_MAX)];
+    let payload = [&NO_STREAM[..], &REFUSED_STREAM.to_be_bytes(), reason].concat();
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[GOAWAY, NO_FLAGS], &NO_STREAM, &payload[..]].concat()
 }
 
 async fn respond(
@@ -187,11 +201,12 @@ async fn respond(
             HttpResponse::error(503, &reason)
         }
         // Restarting the process wouldn't end the wait, so a liveness probe must succeed.
-        (_, "/livez") => HttpResponse::error(200, "ok"),
+        (_, "/livez") => HttpResponse::ok("ok"),
         (_, "/metrics") => {
-            let gauge =
-                |(name, help, value)| format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}");
-            HttpResponse::error(200, &[NO_LEADER, waiter.kind().1].map(gauge).join("\n"))
+            let gauge = |Gauge { name, help, value }| {
+                format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}")
+            };
+            HttpResponse::ok(&[NO_LEADER, waiter.kind().1].map(gauge).join("\n"))
         }
         (_, "/health") => HttpResponse::error(
             503,

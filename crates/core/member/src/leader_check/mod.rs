@@ -21,7 +21,8 @@ use std::time::Duration;
 
 use api::clock::Instant;
 use bytes::Bytes;
-use disk::{Disk, Open};
+use disk::Disk;
+use doubts::Doubt;
 use gocompat::log::{Level, LogLine};
 use raft::{Entry, Message, MessageKind, Raft};
 use types::{LogIndex, MemberId, Term};
@@ -52,14 +53,6 @@ const SHUNNED_TIMEOUTS: u32 = 10;
 /// probe.
 const PROBE: &[u8] = b"history";
 
-/// The marker file that tells `mainstay recover` that the running cluster lacks this member's data. `recover` can't
-/// always work that out itself, because the cluster's raft log may be longer than this member's even though it has a
-/// different history.
-const OTHER_HISTORY: &str = "other-history";
-/// The marker file for a member whose own files seem to be at fault, because they were rolled back or restored. Such
-/// files show no damage, so `recover` would otherwise advise starting the member again.
-const CANNOT_FOLLOW: &str = "cannot-follow";
-
 /// What the raft stage has to do with a message.
 pub(crate) enum Verdict {
     Pass,
@@ -67,8 +60,8 @@ pub(crate) enum Verdict {
     /// Stop this member, and report `reason` as the cause.
     Stop {
         reason: String,
-        /// The name of the marker file to leave behind.
-        marker: &'static str,
+        /// What to record for the next start and for `mainstay recover`.
+        doubt: Doubt,
     },
 }
 
@@ -85,7 +78,7 @@ pub(crate) struct Guard {
     acknowledgements: Vec<Message>,
     ids: RequestIds,
     disk: Arc<dyn Disk>,
-    member_dir: PathBuf,
+    data_dir: PathBuf,
     tick: Duration,
     election_timeout: Duration,
 }
@@ -187,23 +180,17 @@ impl Guard {
             acknowledgements: Vec::new(),
             ids,
             disk,
-            member_dir: config.member_dir(),
+            data_dir: config.data_dir.clone(),
             tick: config.tick,
             election_timeout: config.election_timeout(),
         }
     }
 
-    /// Returns a closure that writes a marker file for `mainstay recover`. Errors are ignored, because the member is
-    /// about to stop either way.
-    pub(crate) fn marker_writer(&self, name: &'static str) -> impl FnOnce() + Send + 'static {
+    /// Returns a closure that records `doubt`. Errors are ignored, because the member is about to stop either way.
+    pub(crate) fn doubt_writer(&self, doubt: Doubt) -> impl FnOnce() + Send + 'static {
         let disk = self.disk.clone();
-        let path = self.member_dir.join(name);
-        move || {
-            drop(
-                disk.open(&path, Open::WriteOrCreate)
-                    .and_then(|_| disk::sync_parent(&*disk, &path)),
-            )
-        }
+        let data_dir = self.data_dir.clone();
+        move || drop(doubts::add(&*disk, &data_dir, doubt))
     }
 
     /// Updates the witness, which is our last committed entry that carries data, from raft's output.
@@ -579,19 +566,21 @@ fn stop(leader: MemberId, evidence: Evidence, has_witness: bool) -> Verdict {
             "the leader {leader:x} and its quorum have another history than this member: {}. {advice}",
             evidence.describe()
         ),
-        marker: match evidence {
-            Evidence::NotRestored | Evidence::RemembersMore => CANNOT_FOLLOW,
-            _ => OTHER_HISTORY,
+        doubt: match evidence {
+            Evidence::NotRestored | Evidence::RemembersMore => Doubt::CannotFollow,
+            _ => Doubt::Diverged,
         },
     }
 }
 
-/// Removes the marker files. This is called once this member is again following a leader that shares its history.
-pub(crate) fn remove_markers(disk: &dyn Disk, config: &Config) {
-    for path in [OTHER_HISTORY, CANNOT_FOLLOW].map(|name| config.member_dir().join(name)) {
-        if matches!(disk.metadata(&path), Ok(Some(_))) {
-            // If this fails, the next purge tries again.
-            drop(disk.remove_file(&path));
-        }
-    }
+/// Forgets the doubts that no longer apply once the member `own` follows a leader that has passed its trial.
+pub(crate) fn forget_settled_doubts(disk: &dyn Disk, config: &Config, own: MemberId) {
+    let is_settled = |doubt: &Doubt| match *doubt {
+        Doubt::Diverged | Doubt::CannotFollow => true,
+        // With another ID, they are about a member that has used this directory before us.
+        Doubt::Outvoted(member) | Doubt::Disputed { member, .. } => member != own,
+        Doubt::DamagedPage => false,
+    };
+    // If this fails, the next purge tries again.
+    drop(doubts::remove(disk, &config.data_dir, is_settled));
 }

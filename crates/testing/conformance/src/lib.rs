@@ -615,7 +615,8 @@ impl Member {
         };
         match harness.has_etcd {
             true => drop(harness.tool(&["check", &db.to_string_lossy()])),
-            false => utl(&["bbolt", "check"]),
+            // Our `snapshot status` checks every page.
+            false => utl(&["snapshot", "status"]),
         }
         utl(&["hashkv", "-w", "json"]);
     }

@@ -140,77 +140,73 @@ fn sign_in(tab: &mut Browser, user: &str, password: &str) {
 #[test]
 #[ignore = "needs a browser: run `cargo xtask interop browser::`"]
 fn all_pages_show_their_data_and_pass_the_audit() {
-    visit(
-        1,
-        &["--console-label=PRODUCTION", "--console-color=red"],
-        |visit| {
-            visit.put("/app/shop/config", r#"{"replicas":3}"#);
-            visit.put("/app/shop/config", r#"{"replicas":5}"#);
-            visit.put(&format!("/app/shop/{}", "long".repeat(40)), "x".repeat(20_000));
-            visit.ctl("role add app");
-            visit.ctl("role grant-permission app readwrite /app/ --prefix");
-            visit.ctl("user add dev:open-sesame");
-            visit.ctl("user grant-role dev app");
-            for args in ["elect /jobs/nightly worker-1", "watch --prefix /app/"] {
-                visit.clients.push(visit.spawn_ctl(args));
+    visit(1, &["--console-label=PRODUCTION"], |visit| {
+        visit.put("/app/shop/config", r#"{"replicas":3}"#);
+        visit.put("/app/shop/config", r#"{"replicas":5}"#);
+        visit.put(&format!("/app/shop/{}", "long".repeat(40)), "x".repeat(20_000));
+        visit.ctl("role add app");
+        visit.ctl("role grant-permission app readwrite /app/ --prefix");
+        visit.ctl("user add dev:open-sesame");
+        visit.ctl("user grant-role dev app");
+        for args in ["elect /jobs/nightly worker-1", "watch --prefix /app/"] {
+            visit.clients.push(visit.spawn_ctl(args));
+        }
+        let member = format!(
+            "cluster/{}",
+            visit.ctl("member list").split(',').next().expect("an ID")
+        );
+        let peer = visit.cluster.peer(0);
+        let views: [(&str, &str, &[&str]); 19] = [
+            ("", "tr", &["m0", "Up", "Leader", "Mainstay 1."]),
+            (
+                "keys?prefix=/app/shop/",
+                "tr",
+                &["config", r#"{ "replicas": 5 }"#, "ago"],
+            ),
+            (
+                "backups",
+                "main",
+                &["Backups are not set up", "ETCD_BACKUP_TARGET"],
+            ),
+            ("users", "main", &["Authentication is off"]),
+            ("users", "tr", &["Read and write", "all of /app/", "dev"]),
+            ("keys", "tr", &["app/", "2 keys"]),
+            ("keys?q=longlong", "tr", &["/app/shop/long", "19.5\u{a0}KiB"]),
+            ("key?k=/app/shop/config", "pre", &[r#""replicas": 5"#]),
+            (
+                "key?k=/app/shop/config&tab=history",
+                "tr",
+                &["Updated", "127.0.0.1", "3 → 5"],
+            ),
+            (
+                "key?k=/app/shop/config&tab=compare",
+                ".diff tr",
+                &["replicas", "3", "5"],
+            ),
+            ("watch?from=1", "tr", &["Created", "/app/shop/config"]),
+            ("leases", "tr", &["/jobs/nightly", "Election", "worker-1"]),
+            ("leases?view=all", "tr", &["/jobs/nightly/", "of 60"]),
+            ("traffic?window=1h", "tr", &["/app/shop/", "127.0.0.1", "B/s"]),
+            ("traffic?view=watchers", "tr", &["of /app/", "127.0.0.1", "m0"]),
+            ("space", "tr:has(.bar)", &["/app/", "KiB"]),
+            (&member, ".facts", &[&peer]),
+            ("cluster", "main:has(.chart)", &["the leader in term"]),
+            ("no-such-page", "h1", &["does not exist"]),
+        ];
+        for (view, selector, texts) in views {
+            visit.open(view);
+            visit.tab.see(selector, texts);
+            if view.is_empty() {
+                let bytes = visit.tab.received_bytes();
+                assert!(
+                    (20_000.0..FIRST_VISIT_BYTES_MAX).contains(&bytes),
+                    "{bytes} bytes"
+                );
             }
-            let member = format!(
-                "cluster/{}",
-                visit.ctl("member list").split(',').next().expect("an ID")
-            );
-            let peer = visit.cluster.peer(0);
-            let views: [(&str, &str, &[&str]); 19] = [
-                ("", "tr", &["m0", "Up", "Leader", "Mainstay 1."]),
-                (
-                    "keys?prefix=/app/shop/",
-                    "tr",
-                    &["config", r#"{ "replicas": 5 }"#, "ago"],
-                ),
-                (
-                    "backups",
-                    "main",
-                    &["Backups are not set up", "ETCD_BACKUP_TARGET"],
-                ),
-                ("users", "main", &["Authentication is off"]),
-                ("users", "tr", &["Read and write", "all of /app/", "dev"]),
-                ("keys", "tr", &["app/", "2 keys"]),
-                ("keys?q=longlong", "tr", &["/app/shop/long", "19.5\u{a0}KiB"]),
-                ("key?k=/app/shop/config", "pre", &[r#""replicas": 5"#]),
-                (
-                    "key?k=/app/shop/config&tab=history",
-                    "tr",
-                    &["Updated", "127.0.0.1", "3 → 5"],
-                ),
-                (
-                    "key?k=/app/shop/config&tab=compare",
-                    ".diff tr",
-                    &["replicas", "3", "5"],
-                ),
-                ("watch?from=1", "tr", &["Created", "/app/shop/config"]),
-                ("leases", "tr", &["/jobs/nightly", "Election", "worker-1"]),
-                ("leases?view=all", "tr", &["/jobs/nightly/", "of 60"]),
-                ("traffic?window=1h", "tr", &["/app/shop/", "127.0.0.1", "B/s"]),
-                ("traffic?view=watchers", "tr", &["of /app/", "127.0.0.1", "m0"]),
-                ("space", "tr:has(.bar)", &["/app/", "KiB"]),
-                (&member, ".facts", &[&peer]),
-                ("cluster", "main:has(.chart)", &["the leader in term"]),
-                ("no-such-page", "h1", &["does not exist"]),
-            ];
-            for (view, selector, texts) in views {
-                visit.open(view);
-                visit.tab.see(selector, texts);
-                if view.is_empty() {
-                    let bytes = visit.tab.received_bytes();
-                    assert!(
-                        (20_000.0..FIRST_VISIT_BYTES_MAX).contains(&bytes),
-                        "{bytes} bytes"
-                    );
-                }
-                visit.audit();
-            }
-            assert_eq!(visit.tab.eval("document.title"), "PRODUCTION · m0 · Mainstay");
-        },
-    );
+            visit.audit();
+        }
+        assert_eq!(visit.tab.eval("document.title"), "PRODUCTION · m0 · Mainstay");
+    });
 }
 
 #[test]

@@ -440,6 +440,21 @@ fn the_installed_member_is_found_without_arguments() {
         text.contains("The settings come from") && text.contains(&flag),
         "{text}"
     );
+
+    member.ctl(&harness, &["put", "where", "installed"]);
+    let reaches_member = |args: &[&str]| {
+        let output = Command::new(&harness.mainstay)
+            .args(args)
+            .args(["get", "where", "--command-timeout=2s"])
+            .env("MAINSTAY_ROOT", member.dir.join("root"))
+            .output()
+            .expect("it runs");
+        String::from_utf8_lossy(&output.stdout).contains("installed")
+    };
+    // Another test may have a server at the default endpoint for a while, and that comes first.
+    eventually("get finds the member", || reaches_member(&[]).then_some(()));
+    assert!(!reaches_member(&["ctl"]));
+    assert!(!reaches_member(&["--endpoints=127.0.0.1:1"]));
 }
 
 /// Passes each connection to the next of these ports that accepts it, like a published port or a load balancer.

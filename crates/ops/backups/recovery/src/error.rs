@@ -159,7 +159,7 @@ impl Error {
             }
             Error::WrongChecksum(..) => {
                 "use another backup. If there is none, and you accept that some key or value is wrong, restore the copy \
-                 that 'mainstay utl bbolt surgery freelist abandon FILE --output=COPY' makes, which has no checksums"
+                 that bbolt's own tool makes with 'bbolt compact -o COPY FILE', which has no checksums"
             }
             Error::NotEmpty { reason, .. } => reason,
             Error::SnapshotInTheWay(_) => "move the snapshot out of that directory first",

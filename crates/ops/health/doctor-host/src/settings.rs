@@ -26,7 +26,6 @@ pub(crate) fn published(config: &Config) -> BTreeMap<String, String> {
     let settings = [
         ("auto-compaction-retention", retention),
         ("auto-disarm", config.auto_disarm.to_string()),
-        ("auto-shrink", config.auto_shrink.to_string()),
         ("election-timeout", config.election_ms.to_string()),
         ("feature-gates", format!("[{}]", gates.join(" "))),
         ("force-new-cluster", config.force_new_cluster.to_string()),

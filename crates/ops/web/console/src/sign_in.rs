@@ -217,7 +217,6 @@ fn describe(context: &Context<'_>, session: Option<&Grant>, editing: Option<&Gra
         "reveal": settings.reveal,
         "editing_until_ms": editing.map(end_ms),
         "label": settings.label,
-        "color": settings.color,
         "now_ms": context.now_ms,
         "member": {"id": Id(shared.member_id.0), "name": name},
         "cluster_id": Id(shared.cluster_id),

@@ -6,7 +6,7 @@ import { Command, Form, Notice, Problem } from "../parts/ui.js";
 
 /** The screen of a visitor who is not signed in. */
 export function SignIn() {
-  const { label, color, member, password_allowed } = app.session;
+  const { label, member, password_allowed } = app.session;
   const { run, error } = useAction();
   const submit = (fields) => run(async () => setSession(await call("sign-in", fields)));
   useLayoutEffect(() => void (document.title = [label, "Sign in", "Mainstay"].filter(Boolean).join(" · ")), [label]);
@@ -25,7 +25,7 @@ export function SignIn() {
     <main class="gate">
       <img src="logo.svg" alt="" width="40" height="40" />
       <h1>Sign in to Mainstay</h1>
-      <p class="row muted">${label && html`<span class="label ${color}">${label}</span>`}${member && `Member ${member.name}`}</p>
+      <p class="row muted">${label && html`<span class="label">${label}</span>`}${member && `Member ${member.name}`}</p>
       <div class="card padded stack">${password_allowed ? form : refusal}</div>
       <small>Use the same user name and password as with etcdctl.</small>
     </main>`;

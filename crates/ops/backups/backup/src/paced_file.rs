@@ -41,7 +41,7 @@ impl PacedFile<'_> {
         }
         let text = format!(
             "less than {} would stay free on this disk",
-            gocompat::human_bytes(reserve)
+            gocompat::format_size(reserve)
         );
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }

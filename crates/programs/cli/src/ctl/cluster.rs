@@ -394,7 +394,7 @@ pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
 
 fn status_row(endpoint: &str, status: &pb::StatusResponse) -> Vec<String> {
     let id = status.header.as_ref().map_or(0, |header| header.member_id);
-    let size = |count: i64| text::bytes(u64::try_from(count).unwrap_or(0));
+    let size = |count: i64| text::human_bytes(u64::try_from(count).unwrap_or(0));
     let used = (status.db_size_in_use * 100)
         .checked_div(status.db_size)
         .unwrap_or(100);

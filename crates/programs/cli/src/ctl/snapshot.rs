@@ -13,7 +13,7 @@ use crate::download::fetch;
 use crate::flags::{Command, command, switch};
 use crate::ops::journal::Operator;
 use crate::output::Output;
-use crate::text::{bytes, duration};
+use crate::text::{duration, human_bytes};
 use crate::{EXIT_INTERRUPTED, Failure, log};
 
 /// How kine refuses a snapshot request. The error has no status code of its own.
@@ -99,7 +99,7 @@ async fn fetch_and_log(client: &Client, output: &mut Output, endpoint: &str) -> 
         "fetched snapshot",
         &[
             ("endpoint", json!(endpoint)),
-            ("size", json!(bytes(size))),
+            ("size", json!(human_bytes(size))),
             ("took", json!(duration(start.elapsed()))),
             ("etcd-version", json!(version)),
         ],

@@ -109,7 +109,10 @@ pub(crate) fn apply(parsed: &mut Parsed) -> Result<Option<String>, Failure> {
     let is_chosen = parsed.given(CONTEXT.name);
     let has_variable = |flag| parsed.given(flag) && !parsed.is_on_command_line(flag);
     // These commands are about the member on this machine, whichever cluster the user has been working with.
-    let is_local = matches!(parsed.command.path, ["recover"] | ["migrate", _]) || parsed.is("preflight");
+    let is_local = matches!(
+        parsed.command.path,
+        ["recover" | "rejoin" | "repair"] | ["migrate", _]
+    ) || parsed.is("preflight");
     if has_variable(CONTEXT.name) && has_variable("endpoints") {
         return Err(
             Failure::bad_args("both ETCDCTL_CONTEXT and ETCDCTL_ENDPOINTS are set")

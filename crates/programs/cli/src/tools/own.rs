@@ -188,7 +188,9 @@ pub(super) fn explain_former(error: clap::Error, args: &[String]) -> Failure {
 pub(super) fn check_empty_values(parsed: &Parsed) -> Result<(), Failure> {
     let takes_name = match parsed.command.path {
         ["import"] | ["backup", "delete"] | ["member", "replace"] | ["journal", "import"] => true,
-        ["undo" | "recover"] | ["backup", "prune"] | ["journal", "create" | "snapshot"] => false,
+        ["undo" | "recover" | "rejoin" | "repair"]
+        | ["backup", "prune"]
+        | ["journal", "create" | "snapshot"] => false,
         _ => return Ok(()),
     };
     let is_empty =

@@ -26,8 +26,8 @@ pub const MUTANTS: &[Mutant] = &[
     modelled(
         "shortcuts: announce entries before they are synced",
         EARLY_COMMIT,
-        "(message.index, message.commit) = (durable, matched.min(commit));",
-        "(message.index, message.commit) = (durable + 1, matched.min(commit));",
+        "message.index = durable;",
+        "message.index = durable + 1;",
     ),
     modelled(
         "shortcuts: commit early without syncing",

@@ -10,15 +10,12 @@ fn dir() -> &'static Path {
     Path::new("/data")
 }
 
-fn disk_with(files: &[(&str, &str)]) -> MemDisk {
+fn disk_with(names: &[&str]) -> MemDisk {
     let disk = MemDisk::new();
     let member_dir = dir().join("member");
     disk.create_dir_all(&member_dir).unwrap();
-    for (name, content) in files {
-        let file = disk.open(&member_dir.join(name), Open::CreateNew).unwrap();
-        if !content.is_empty() {
-            file.write_at(content.as_bytes(), 0).unwrap();
-        }
+    for name in names {
+        disk.open(&member_dir.join(name), Open::CreateNew).unwrap();
     }
     disk.settle();
     disk
@@ -29,7 +26,7 @@ fn doubts(disk: &MemDisk) -> Vec<Doubt> {
 }
 
 #[test]
-fn concurrent_writers_share_one_file() {
+fn concurrent_writers_lose_nothing() {
     let disk = &disk_with(&[]);
     let disputed = Doubt::Disputed {
         member: MemberId(0x1f),
@@ -48,7 +45,6 @@ fn concurrent_writers_share_one_file() {
         }
     });
     assert_eq!(doubts(disk), all);
-    assert_eq!(files(disk, dir()).unwrap(), [path(dir())]);
     remove(disk, dir(), |_| true).unwrap();
     assert!(disk.list(&dir().join("member")).unwrap().is_empty());
 }
@@ -61,7 +57,7 @@ fn the_files_of_version_1_2_count_and_stay_until_they_are_settled() {
         ("outvoted-1f", OUTVOTED),
     ];
     for (name, doubt) in cases {
-        let disk = disk_with(&[(name, ""), ("last-start", "")]);
+        let disk = disk_with(&[name, "last-start"]);
         assert_eq!(doubts(&disk), [doubt]);
         add(&disk, dir(), Doubt::DamagedPage).unwrap();
         assert!(disk.metadata(&dir().join("member").join(name)).unwrap().is_some());
@@ -73,7 +69,7 @@ fn the_files_of_version_1_2_count_and_stay_until_they_are_settled() {
 #[test]
 fn a_crash_loses_no_doubt_that_was_recorded() {
     for step in 1.. {
-        let disk = disk_with(&[("doubts", "other-history\n")]);
+        let disk = disk_with(&["other-history"]);
         disk.stop_at(disk.steps() + step);
         let is_recorded = add(&disk, dir(), OUTVOTED).is_ok();
         for mode in CrashMode::ALL {
@@ -94,22 +90,11 @@ fn a_crash_loses_no_doubt_that_was_recorded() {
 
 #[test]
 fn a_doubt_is_recorded_on_a_full_disk() {
-    let disk = disk_with(&[("doubts", "damaged\n")]);
+    let disk = disk_with(&["damaged"]);
     disk.set_space(Some(disk.used_bytes()));
     update(&disk, dir(), |doubts| doubts.extend([OUTVOTED])).unwrap();
     assert_eq!(
         doubts(&disk.crash(0, CrashMode::LoseUnsynced)),
         [Doubt::DamagedPage, OUTVOTED]
     );
-}
-
-#[test]
-fn a_corrupt_list_is_an_error_until_it_is_cleared() {
-    for content in ["", "\n", "outvoted-1", "damaged\nouther-history\n", "\0\0\0\0"] {
-        let disk = disk_with(&[("doubts", content)]);
-        add(&disk, dir(), Doubt::DamagedPage).unwrap();
-        assert_eq!(read(&disk, dir()).unwrap_err().kind(), ErrorKind::InvalidData);
-        clear(&disk, dir()).unwrap();
-        assert!(doubts(&disk).is_empty());
-    }
 }

@@ -179,11 +179,9 @@ fn a_dispute_outlasts_a_restart() {
     let mut cluster = restored_apart(&harness, "damage-dispute");
     (0..2).for_each(|at| cluster.spawn(at, &[]));
     cluster.wait(1);
-    let file = cluster.members[1].data().join("member/doubts");
-    let line = format!("disputed-{}-by-", cluster.id(1));
-    eventually("the dispute is recorded", || {
-        fs::read_to_string(&file).ok().filter(|text| text.contains(&line))
-    });
+    let name = format!("member/disputed-{}-by-{}", cluster.id(1), cluster.id(0));
+    let file = cluster.members[1].data().join(name);
+    eventually("the dispute is recorded", || file.exists().then_some(()));
     (0..2).for_each(|at| cluster.stop(at, Stop::Kill));
     cluster.spawn(1, &[]);
     wait_for_metric(&cluster, 1, "mainstay_data_differs 1");

@@ -960,12 +960,8 @@ fn a_survivor_behind_an_emptied_cluster_stops_and_wins_over_that_clusters_backup
     outrun_m0(&mut cluster);
     wait_for("(revision 21)");
     cluster.spawn(0, &[]);
-    let doubts = cluster.members[0].data().join("member/doubts");
-    eventually("the survivor stops", || {
-        fs::read_to_string(&doubts)
-            .ok()
-            .filter(|text| text.contains("other-history"))
-    });
+    let marker = cluster.members[0].data().join("member/other-history");
+    eventually("the survivor stops", || marker.exists().then_some(()));
     kill(&mut cluster, &[0]);
     recover_old_key(cluster);
 }
@@ -994,14 +990,11 @@ fn a_cluster_of_one_stays_down_once_it_has_met_another_history() {
     let mut cluster = Cluster::own(&harness, "outcast", 1);
     cluster.start_all();
     cluster.stop(0, Stop::Term);
-    // The second file is that of version 1.2.
-    for (name, content) in [("doubts", "other-history\n"), ("other-history", "")] {
-        let file = cluster.members[0].data().join("member").join(name);
-        fs::write(&file, content).expect("a file");
-        does_not_start(&mut cluster, 0, OURS, "mainstay recover --dry-run");
-        refuses(&cluster, 0, "", &format!("delete the file {}", file.display()));
-        fs::remove_file(file).expect("removed");
-    }
+    let marker = cluster.members[0].data().join("member/other-history");
+    fs::write(&marker, "").expect("a file");
+    does_not_start(&mut cluster, 0, OURS, "mainstay recover --dry-run");
+    refuses(&cluster, 0, "", &format!("delete the file {}", marker.display()));
+    fs::remove_file(marker).expect("removed");
     start(&mut cluster, 0);
 }
 

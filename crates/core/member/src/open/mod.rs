@@ -266,7 +266,7 @@ impl Loaded {
         shared.raft_status.set_election_timeout(config.election_timeout());
         shared.set_wall_clock(startup.now, startup.unix_ms);
         let recorded = doubts::read(&**disk, &config.data_dir)
-            .map_err(|error| Error::io(&doubts::path(&config.data_dir), error))?;
+            .map_err(|error| Error::io(&doubts::dir(&config.data_dir), error))?;
         let was_outvoted = recorded.contains(&doubts::Doubt::Outvoted(identity.member_id));
         shared.set_outvoted(was_outvoted && config.first_data_check().is_some());
         if is_sidelined {

@@ -86,20 +86,12 @@ pub fn for_preflight(data_dir: &Path, wal_dir: &Path, joins: bool) -> doctor::Fi
 
 /// Whether the member stopped itself because its history had diverged from the leader's, or may have.
 pub fn has_met_other_history(data_dir: &Path) -> bool {
-    may_have_doubt(data_dir, Doubt::Diverged)
+    Doubt::Diverged.path(data_dir).exists()
 }
 
 /// Whether the member has stopped for that reason, or because its own files didn't fit the leader's.
 pub fn has_stopped_for_a_leader(data_dir: &Path) -> bool {
-    has_met_other_history(data_dir) || may_have_doubt(data_dir, Doubt::CannotFollow)
-}
-
-/// A list of doubts that exists but can't be read may hold any of them.
-fn may_have_doubt(data_dir: &Path, doubt: Doubt) -> bool {
-    match doubts::read(&*RealDisk::shared(), data_dir) {
-        Ok(recorded) => recorded.contains(&doubt),
-        Err(_) => doubts::path(data_dir).exists(),
-    }
+    has_met_other_history(data_dir) || Doubt::CannotFollow.path(data_dir).exists()
 }
 
 /// Whether the directory is the cache of a journal's member.
@@ -168,7 +160,7 @@ fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report
     let recorded = doubts::read(&*files.disk, dir).unwrap_or_else(|error| {
         report
             .problems
-            .push(format!("{}: {error}", doubts::path(dir).display()));
+            .push(format!("{}: {error}", doubts::dir(dir).display()));
         Default::default()
     });
     if recorded.contains(&Doubt::Diverged) {

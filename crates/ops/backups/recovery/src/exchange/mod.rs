@@ -277,7 +277,7 @@ impl Directories {
     }
 
     pub(crate) fn has_doubt(&self, doubt: doubts::Doubt) -> Result<bool, Error> {
-        let recorded = doubts::read(&*self.disk, &self.data).map_err(Error::at(&doubts::path(&self.data)))?;
+        let recorded = doubts::read(&*self.disk, &self.data).map_err(Error::at(&doubts::dir(&self.data)))?;
         Ok(recorded.contains(&doubt))
     }
 

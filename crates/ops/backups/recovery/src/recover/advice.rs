@@ -589,9 +589,10 @@ impl Recovery<'_> {
     }
 }
 
-/// There is only more than one after an upgrade from 1.2, or if the disk was full.
+/// The files that keep a member from starting once it has stopped for a leader.
 fn files_with_doubts(dirs: &crate::exchange::Directories) -> String {
-    let files = doubts::files(&*dirs.disk, &dirs.data).unwrap_or_else(|_| vec![doubts::path(&dirs.data)]);
-    let names: Vec<String> = files.iter().map(|file| file.display().to_string()).collect();
+    let files = [doubts::Doubt::Diverged, doubts::Doubt::CannotFollow].map(|doubt| doubt.path(&dirs.data));
+    let present = files.iter().filter(|file| file.exists());
+    let names: Vec<String> = present.map(|file| file.display().to_string()).collect();
     names.join(" and the file ")
 }

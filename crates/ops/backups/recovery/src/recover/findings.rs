@@ -260,7 +260,7 @@ impl Recovery<'_> {
             ),
             (false, true) => format!(
                 "only writes after entry {reached}, if the missing end of the WAL had any. A running member updates its data file \
-                 about every 100 ms"
+                 about once a second"
             ),
             (false, false) => {
                 format!("no known write: the WAL can be read to its end, which is entry {reached}")

@@ -408,7 +408,7 @@ impl<'a> Recovery<'a> {
             .map_err(|error| Error::Finish(Box::new(error)))?;
         old.iter().for_each(|dir| self.hand_over(dir));
         // The doubts were about the old files.
-        let _ = doubts::clear(&*self.dirs.disk, &self.dirs.data);
+        let _ = doubts::remove(&*self.dirs.disk, &self.dirs.data, |_| true);
         Ok(old)
     }
 

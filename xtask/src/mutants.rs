@@ -10,7 +10,7 @@ mod auth;
 mod auto_cluster;
 mod backup;
 mod defrag;
-mod history;
+mod etcd_bugs;
 mod journal;
 mod judge;
 mod locks;
@@ -62,7 +62,7 @@ const fn mutant(
 }
 
 const GROUPS: &[(&str, &[Mutant])] = &[
-    ("history", history::MUTANTS),
+    ("etcd-bugs", etcd_bugs::MUTANTS),
     ("auth", auth::MUTANTS),
     ("defrag", defrag::MUTANTS),
     ("backup", backup::MUTANTS),

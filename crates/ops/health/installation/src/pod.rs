@@ -83,7 +83,8 @@ fn read_manifest(machine: Machine<'_>, path: &Path, is_active: bool) -> Result<O
     let Some(pod) = documents.iter().find(|pod| pod["kind"].as_str() == Some("Pod")) else {
         return Ok(None);
     };
-    let (spec, containers) = (&pod["spec"], items(&pod["spec"]["containers"]));
+    let spec = &pod["spec"];
+    let containers = items(&spec["containers"]);
     let named = containers
         .iter()
         .find(|container| container["name"].as_str() == Some("etcd"));

@@ -1,4 +1,4 @@
 //! Tests that run whole simulations. They are unit tests so that `cargo test` compiles this large crate only once.
 
-mod history;
+mod etcd_bugs;
 mod seeds;

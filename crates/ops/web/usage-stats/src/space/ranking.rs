@@ -38,7 +38,8 @@ impl Ranking {
         if !self.admits(value) {
             return;
         }
-        let (key, is_cut) = (cut(key, KEY_BYTES_MAX).to_vec(), key.len() > KEY_BYTES_MAX);
+        let is_cut = key.len() > KEY_BYTES_MAX;
+        let key = cut(key, KEY_BYTES_MAX).to_vec();
         let position = self.keys.partition_point(|known| known.value >= value);
         self.keys.insert(
             position,

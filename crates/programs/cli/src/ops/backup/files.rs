@@ -417,7 +417,8 @@ fn refuse_existing(path: &str) -> Result<(), Failure> {
 
 /// Atomically creates a file with mode 0600. Fails if the file already exists.
 fn create(path: &str, content: &mut impl Read) -> Result<(), Failure> {
-    let (path, dir) = (Path::new(path), disk::parent(Path::new(path)));
+    let path = Path::new(path);
+    let dir = disk::parent(path);
     let mut write = || {
         let mut file = tempfile::Builder::new()
             .prefix(path.file_name().unwrap_or_default())

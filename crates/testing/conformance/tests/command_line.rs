@@ -816,7 +816,9 @@ fn an_unset_variable_changes_nothing() {
         shell.ok(line);
     }
     shell.put("new=x other=new");
+    shell.ok("export new one.json");
     for (line, code, text) in [
+        ("import one.json --to=renamed --yes", 128, "no prefix to replace"),
         ("import app.yaml --to= --prune --yes", 128, "--allow-empty"),
         ("import app.yaml --to=/ --prune --yes", 128, "--allow-empty"),
         ("undo / --prefix --yes", 128, "--allow-empty"),

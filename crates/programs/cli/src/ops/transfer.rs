@@ -258,6 +258,13 @@ fn check_prefixes(context: &Context, document: &Document) -> Result<(), Failure>
         (_, Some(to)) if plan::is_root(to) => {
             "--to is empty or only a slash, so this could change keys anywhere in the cluster"
         }
+        (None, Some(to)) if is_open(to) => {
+            let text =
+                "the file names no prefix to replace, so --to would be joined to the front of each key";
+            return Err(Failure::bad_args(text).with_tip(
+                "nothing was changed. To rename a key, edit the file. Otherwise, end --to with a separator, such as a slash",
+            ));
+        }
         _ if !parsed.is("prune") => return Ok(()),
         (_, Some(to)) if is_open(to) && !from.is_some_and(is_open) => {
             let text = format!(

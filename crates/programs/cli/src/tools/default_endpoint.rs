@@ -26,11 +26,14 @@ pub(super) async fn choose(context: Context) -> Context {
     if first.starts_with("http://") && (default_url.is_some() || asks_for_tls) {
         return context;
     }
-    // A `del` that is meant for `mainstay dev` or an SSH tunnel must not reach the installed member. We skip this attempt
+    // Whatever answers at the default endpoint comes first, such as `mainstay dev` or an SSH tunnel. We skip this attempt
     // if that member has the port, because it would log a failed TLS handshake for every command.
     let has_default_port = default_url.is_some() && member.pid.is_some();
     if !has_default_port && connects(&context).await {
         return context;
+    }
+    if default_url.is_none() {
+        note!("The settings come from {}.", member.origin);
     }
     let at = |url: &String| Context {
         endpoints: vec![url.clone()],

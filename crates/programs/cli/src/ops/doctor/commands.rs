@@ -7,6 +7,7 @@ use doctor::Finding;
 use installation::quote;
 
 use crate::context::Context;
+use crate::context::print::Format;
 
 /// The global flags that say how to reach the cluster, which are copied into suggested commands. Passwords and tokens
 /// are never copied.
@@ -57,7 +58,8 @@ pub(super) fn complete(context: &Context, command: &str) -> String {
         }
         let variable = variable_of(name);
         match value_of(&variable) {
-            Some(inherited) if inherited == *value => {}
+            // Commands in JSON are often run from another shell.
+            Some(inherited) if inherited == *value && context.printer.format != Format::Json => {}
             // A flag would conflict with the variable.
             Some(_) => variables += &format!("{variable}={} ", quote(&value)),
             None => flags += &format!(" --{name}={}", quote(&value)),

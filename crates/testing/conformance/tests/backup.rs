@@ -51,7 +51,10 @@ pub(crate) fn get_from_backups(harness: &Harness, flags: &str, arguments: &str) 
     let snapshot = format!("backup snapshot copy.db {flags}");
     tool(harness, &copy, snapshot.trim_end(), 0);
     // The copy must not inherit the backup target from the harness.
-    let plain = Harness::find();
+    let plain = Harness {
+        mainstay: harness.mainstay.clone(),
+        ..Harness::find()
+    };
     let peer = copy.peer();
     let restore = format!(
         "utl snapshot restore copy.db --data-dir={} --initial-cluster=default={peer} --initial-advertise-peer-urls={peer}",

@@ -53,7 +53,7 @@
   {{- range .Values.extraEnv }}
     {{- if eq .name "ETCD_QUOTA_BACKEND_BYTES" }}{{ $quota = .value | default "unknown" }}{{ end }}
   {{- end }}
-  {{- $quota = $quota | default "2GiB" }}
+  {{- if or (not $quota) (eq (toString $quota) "0") }}{{ $quota = "2GiB" }}{{ end }}
   {{- if ge (include "mainstay.bytes" $quota | int64) (include "mainstay.bytes" .Values.storage.size | int64) }}
     {{- fail (printf "A volume of %s would be full before the quota of %s is reached. Raise storage.size, or lower settings.quota-backend-bytes. We recommend five times the quota plus 5 GiB." .Values.storage.size (toJson $quota | trimAll "\"")) }}
   {{- end }}

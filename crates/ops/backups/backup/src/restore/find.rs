@@ -43,7 +43,9 @@ impl Restorer<'_> {
             // etcd doesn't stamp its entries, but the log archive knows roughly when they were applied. A full backup
             // only knows that a change came before it.
             if change.origin.unix_ms.is_none() && !change.is_inferred {
-                change.origin.unix_ms = Some(time as u64 * 1000);
+                change.origin.unix_ms = u64::try_from(time)
+                    .ok()
+                    .and_then(|seconds| seconds.checked_mul(1000));
                 change.origin.is_approximate = true;
             }
             if search.only.is_none_or(|kind| kind == change.kind) {

@@ -407,8 +407,11 @@ impl<'a> Recovery<'a> {
             .finish()
             .map_err(|error| Error::Finish(Box::new(error)))?;
         old.iter().for_each(|dir| self.hand_over(dir));
-        // The doubts were about the old files.
-        let _ = doubts::remove(&*self.dirs.disk, &self.dirs.data, |_| true);
+        // The doubts were about the old files. Those that name the old member stay, in case its files are put back.
+        let is_settled = |doubt: &doubts::Doubt| {
+            !matches!(doubt, doubts::Doubt::Outvoted(_) | doubts::Doubt::Disputed { .. })
+        };
+        let _ = doubts::remove(&*self.dirs.disk, &self.dirs.data, is_settled);
         Ok(old)
     }
 

@@ -145,7 +145,7 @@ fn give_up(finding: Finding) -> Finding {
         )
         .run(
             format!("{IMPORT} --discard-writes journal.db"),
-            format!("afterwards. {THEN_START}"),
+            format!("afterwards, {WITH_SETTINGS}. {THEN_START}"),
         )
 }
 

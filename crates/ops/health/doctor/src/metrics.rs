@@ -12,6 +12,9 @@ use types::{LogIndex, MemberId};
 /// The leader in a status that was made from metrics, which say that there is a leader but not who it is.
 pub const SOME_LEADER: u64 = u64::MAX;
 
+/// The quota in the status of a member that has none.
+const NO_QUOTA: i64 = -1;
+
 /// One reading of the metrics of a member.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Metrics {
@@ -82,10 +85,17 @@ impl Metrics {
     }
 
     /// Reconstructs the parts of the member's status that the checks need. The metrics don't name the leader, so
-    /// `u64::MAX` stands for any leader other than the member itself. `None` if the metrics don't come from a member.
+    /// `SOME_LEADER` stands for any leader other than the member itself. `None` if the metrics don't come from a member.
     pub fn status(&self) -> Option<StatusResponse> {
         let number = |name| self.sum(name).unwrap_or(0.0).max(0.0) as i64;
         let member_id = self.member_id()?.0;
+        let leader = if number("etcd_server_has_leader") == 0 {
+            0
+        } else if number("etcd_server_is_leader") == 0 {
+            SOME_LEADER
+        } else {
+            member_id
+        };
         Some(StatusResponse {
             header: Some(ResponseHeader {
                 member_id,
@@ -96,15 +106,11 @@ impl Metrics {
                 .labels("etcd_server_version", "server_version")
                 .next()?
                 .to_owned(),
-            leader: match (number("etcd_server_has_leader"), number("etcd_server_is_leader")) {
-                (0, _) => 0,
-                (_, 0) => SOME_LEADER,
-                _ => member_id,
-            },
+            leader,
             db_size: number("etcd_mvcc_db_total_size_in_bytes"),
             db_size_in_use: number("etcd_mvcc_db_total_size_in_use_in_bytes"),
             db_size_quota: match number("etcd_server_quota_backend_bytes") {
-                0 => -1,
+                0 => NO_QUOTA,
                 quota => quota,
             },
             raft_applied_index: number("etcd_server_proposals_applied_total").unsigned_abs(),
@@ -167,7 +173,7 @@ impl Metrics {
 
     /// Whether the member refuses writes because another cluster may have taken the place of its own.
     pub fn is_fenced(&self) -> bool {
-        self.sum("mainstay_fenced") > Some(0.0)
+        self.sum("mainstay_fenced").is_some_and(|value| value > 0.0)
     }
 
     /// Whether the member's own run of this check has found an error.
@@ -176,8 +182,8 @@ impl Metrics {
             .iter()
             .any(|(labels, count)| {
                 *count > 0.0
-                    && (value_of(labels, "check"), value_of(labels, "severity"))
-                        == (Some(check), Some("error"))
+                    && value_of(labels, "check") == Some(check)
+                    && value_of(labels, "severity") == Some("error")
             })
     }
 
@@ -218,10 +224,11 @@ impl Metrics {
         let mut buckets = Buckets::default();
         for (labels, count) in self.samples(&format!("{name}_bucket")) {
             let limit = value_of(labels, "le").and_then(|limit| limit.replace("+Inf", "inf").parse().ok());
-            let Some(limit) = limit.filter(|_| labels.contains(label)) else {
-                continue;
-            };
-            buckets.add(limit, *count);
+            if let Some(limit) = limit
+                && labels.contains(label)
+            {
+                buckets.add(limit, *count);
+            }
         }
         buckets
     }
@@ -261,9 +268,8 @@ impl Window {
     /// A quantile in seconds, for display. It needs only one sample, and falls back to everything since the member
     /// started if the window has none.
     pub fn quantile(&self, name: &str, label: &str, share: f64) -> Option<f64> {
-        self.histogram(name, label, |buckets| buckets.count() > 0.0)?
-            .0
-            .quantile(share)
+        let (buckets, _) = self.histogram(name, label, |buckets| buckets.count() > 0.0)?;
+        buckets.quantile(share)
     }
 
     /// The histogram of the samples between the two readings if there are enough of them, or else of all samples since
@@ -317,7 +323,8 @@ impl Buckets {
     /// so fewer samples are enough if most of them are slow.
     fn is_significant(&self) -> bool {
         self.count() >= SAMPLES_MIN
-            || (self.count() >= SLOW_SAMPLES_MIN && self.quantile(0.5) > Some(SLOW_SECONDS))
+            || (self.count() >= SLOW_SAMPLES_MIN
+                && self.quantile(0.5).is_some_and(|median| median > SLOW_SECONDS))
     }
 
     /// Estimates a quantile by interpolating within its bucket, as Prometheus does. Returns `None` if there are no
@@ -328,14 +335,14 @@ impl Buckets {
             .0
             .iter()
             .position(|(_, count)| *count >= rank && *count > 0.0)?;
-        let (below, fewer) = match at {
+        let (lower_limit, lower_count) = match at {
             0 => (0.0, 0.0),
             _ => self.0[at - 1],
         };
         let (limit, count) = self.0[at];
         match limit.is_finite() {
-            true => Some(below + (limit - below) * (rank - fewer) / (count - fewer)),
-            false => Some(below),
+            true => Some(lower_limit + (limit - lower_limit) * (rank - lower_count) / (count - lower_count)),
+            false => Some(lower_limit),
         }
     }
 }

@@ -72,5 +72,5 @@ fn has_too_many_refusals(cluster: &Cluster) -> bool {
         .voters()
         .filter(|member| member.is_up() && !member.refuses_writes());
     let lacks_quorum = cluster.voters().any(Member::refuses_writes) && able.count() < cluster.majority();
-    all_refuse || lacks_quorum && !cluster.has_journal
+    all_refuse || (lacks_quorum && !cluster.has_journal)
 }

@@ -12,10 +12,10 @@ pub(super) const NO_LEADER: Check = Check {
     name: "no-leader",
     about: "Reports an error if the cluster has no leader, because writes and linearizable reads need one.",
     run: |cluster| {
-        cluster
-            .members
-            .iter()
-            .find(|member| member.status.is_some() || member.can_read.is_some())?;
+        let has_responded = |member: &Member| member.status.is_some() || member.can_read.is_some();
+        if !cluster.members.iter().any(has_responded) {
+            return None;
+        }
         Some(Vec::from_iter(
             (!cluster.has_quorum()).then(|| no_leader(cluster)),
         ))
@@ -42,9 +42,9 @@ fn no_leader(cluster: &Cluster) -> Finding {
         .into_iter()
         .filter(|member| member.silence != Silence::Repairing)
         .partition(|member| member.silence == Silence::Closed);
-    let mut first = "First";
+    let mut opening = "First";
     if let Some(other) = lost.iter().find(|member| member.silence == Silence::Replaced) {
-        first = "Otherwise,";
+        opening = "Otherwise,";
         finding = finding
             .advise(format!(
                 "{} now belongs to another cluster. If that cluster has taken over, don't start any more of the old \
@@ -55,7 +55,7 @@ fn no_leader(cluster: &Cluster) -> Finding {
     }
     if !stopped.is_empty() {
         finding = finding.advise(format!(
-            "{first} start the stopped members: {}. The cluster will recover by itself once a majority is running with \
+            "{opening} start the stopped members: {}. The cluster will recover by itself once a majority is running with \
              its data.",
             names(stopped)
         ));

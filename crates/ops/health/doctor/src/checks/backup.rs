@@ -4,10 +4,13 @@
 use super::{Check, each, now};
 use crate::facts::{Cluster, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
+use crate::host::EarlierData;
 use crate::metrics::value_of;
 
 const INTERVAL: &str = "mainstay_backup_interval_seconds";
-const LAST: &str = "mainstay_backup_last_timestamp_seconds";
+const LAST_BACKUP_TIME: &str = "mainstay_backup_last_timestamp_seconds";
+/// The revision of a store that has never been written to.
+const EMPTY_REVISION: i64 = 1;
 
 pub(super) const STARTED_EMPTY: Check = Check {
     name: "backup-ahead",
@@ -19,65 +22,93 @@ pub(super) const STARTED_EMPTY: Check = Check {
         let candidates = cluster
             .hosts()
             .flat_map(|(member, host)| host.earlier_data.iter().map(move |earlier| (member, earlier)));
-        let findings = candidates.filter(|(_, earlier)| earlier.revision > 1).filter_map(|(member, earlier)| {
-            let revision = member.status.as_ref()?.header.as_ref()?.revision;
-            if revision >= earlier.revision && !earlier.is_refounded && !earlier.is_recorded {
-                return None;
-            }
-            let (mut severity, event) = match earlier.is_refounded || earlier.was_emptied || revision <= 1 {
-                true => (Severity::Error, "has started without its data"),
-                false => (Severity::Warning, "has gone back to older data"),
-            };
-            let mut text = format!(
-                "The cluster {event}. It is at revision {revision}, but its backups had already reached revision {} \
-                 before that.",
-                earlier.revision
-            );
-            match earlier.other_cluster {
-                Some(other) if other.has_namesake && cluster.has_journal => {
-                    text += &format!(" Those backups have the cluster ID {:x}, so they come from another journal.", other.id);
-                }
-                Some(other) if other.has_namesake => {
-                    text += &format!(" Those backups have the cluster ID {:x}, so a peer URL or the cluster token has changed too.", other.id);
-                }
-                // The data belongs to another cluster ID. That could be this cluster's former ID, but several clusters
-                // may also share a target, so we only warn.
-                Some(other) if severity == Severity::Error => {
-                    severity = Severity::Warning;
-                    text = format!(
-                        "The cluster has started empty, but its backup target holds revision {} of the cluster {:x}. \
-                         If this cluster is meant to be the same one, its data is missing.",
-                        earlier.revision, other.id
-                    );
-                }
-                Some(_) => return None,
-                None => {}
-            }
-            let dismissal = match cluster.hosts().any(|(_, host)| host.earlier_data.iter().any(|data| data.is_recorded)) {
-                true => command(cluster, "accept-loss"),
-                false => "mainstay ctl doctor --ignore=backup-ahead".to_owned(),
-            };
-            Some(Finding::new(severity, &member.name, text)
-                .advise(match cluster.has_journal {
-                    true => "Stop the clients, and check that --journal and --journal-schema name the right journal.",
-                    false => "Stop the clients and the members, and check that the volume with the data directory is \
-                        mounted.",
-                })
-                .advise("If the data is gone, restore the last backup from before the loss. See \
-                    docs/guides/restore.md.")
-                .run(dismissal, "if you discarded the data on purpose"))
-        });
+        let findings = candidates.filter_map(|(member, earlier)| lost_data(cluster, member, earlier));
+        // Of equally severe findings, this picks the first, whereas `max_by_key` would pick the last.
         let worst = findings.min_by_key(|finding| std::cmp::Reverse(finding.severity));
         Some(worst.into_iter().collect())
     },
 };
+
+/// The finding for a member whose cluster lacks the `earlier` data from its backup target.
+fn lost_data(cluster: &Cluster, member: &Member, earlier: &EarlierData) -> Option<Finding> {
+    if earlier.revision <= EMPTY_REVISION {
+        return None;
+    }
+    let revision = member.status.as_ref()?.header.as_ref()?.revision;
+    if revision >= earlier.revision && !earlier.is_refounded && !earlier.is_recorded {
+        return None;
+    }
+    let has_started_empty = earlier.is_refounded || earlier.was_emptied || revision <= EMPTY_REVISION;
+    let (mut severity, event) = match has_started_empty {
+        true => (Severity::Error, "has started without its data"),
+        false => (Severity::Warning, "has gone back to older data"),
+    };
+    let mut text = format!(
+        "The cluster {event}. It is at revision {revision}, but its backups had already reached revision {} \
+         before that.",
+        earlier.revision
+    );
+    match earlier.other_cluster {
+        Some(other) if other.has_namesake && cluster.has_journal => {
+            text += &format!(
+                " Those backups have the cluster ID {:x}, so they come from another journal.",
+                other.id
+            );
+        }
+        Some(other) if other.has_namesake => {
+            text += &format!(
+                " Those backups have the cluster ID {:x}, so a peer URL or the cluster token has changed too.",
+                other.id
+            );
+        }
+        // The data belongs to another cluster ID. That could be this cluster's former ID, but several clusters
+        // may also share a target, so we only warn.
+        Some(other) if has_started_empty => {
+            severity = Severity::Warning;
+            text = format!(
+                "The cluster has started empty, but its backup target holds revision {} of the cluster {:x}. \
+                 If this cluster is meant to be the same one, its data is missing.",
+                earlier.revision, other.id
+            );
+        }
+        Some(_) => return None,
+        None => {}
+    }
+    let mut all_earlier = cluster.hosts().flat_map(|(_, host)| &host.earlier_data);
+    let dismissal = match all_earlier.any(|data| data.is_recorded) {
+        true => command(cluster, "accept-loss"),
+        false => "mainstay ctl doctor --ignore=backup-ahead".to_owned(),
+    };
+    Some(
+        Finding::new(severity, &member.name, text)
+            .advise(match cluster.has_journal {
+                true => {
+                    "Stop the clients, and check that --journal and --journal-schema name the right journal."
+                }
+                false => {
+                    "Stop the clients and the members, and check that the volume with the data directory is \
+                     mounted."
+                }
+            })
+            .advise(
+                "If the data is gone, restore the last backup from before the loss. See \
+                 docs/guides/restore.md.",
+            )
+            .run(dismissal, "if you discarded the data on purpose"),
+    )
+}
 
 pub(super) const STOPPED: Check = Check {
     name: "backup-stopped",
     about: "Finds members that used to make backups but no longer have --backup-target, which can happen when kubeadm \
             rewrites a manifest. This is an error if no member makes backups any more, and a warning otherwise.",
     run: |cluster| {
-        let is_last = !is_scheduled(cluster) && cluster.measured().count() == cluster.members.len();
+        let have_all_stopped = !is_scheduled(cluster) && cluster.measured().count() == cluster.members.len();
+        let severity = if have_all_stopped {
+            Severity::Error
+        } else {
+            Severity::Warning
+        };
         each(cluster.hosts(), |(member, host)| {
             let marker = super::quoted(host.backup_marker.as_ref()?);
             let text = format!(
@@ -86,11 +117,7 @@ pub(super) const STOPPED: Check = Check {
             );
             Some(
                 Finding::new(
-                    if is_last {
-                        Severity::Error
-                    } else {
-                        Severity::Warning
-                    },
+                    severity,
                     &member.name,
                     text,
                 )
@@ -188,12 +215,13 @@ pub(super) const OLD: Check = Check {
     run: |cluster| {
         once(cluster, || {
             let interval = highest(cluster, INTERVAL)?;
-            let last = highest(cluster, LAST)?;
+            let last = highest(cluster, LAST_BACKUP_TIME)?;
             let scheduled = cluster
                 .measured()
                 .filter(|(_, metrics)| metrics.now(INTERVAL).is_some());
             let age = match last > 0.0 {
                 true => now() - last,
+                // There is no backup yet, so count from the start of the member that has run the longest.
                 false => scheduled
                     .filter_map(|(_, metrics)| super::usage::uptime(metrics))
                     .reduce(f64::max)?,
@@ -220,7 +248,7 @@ pub(super) const UNVERIFIED: Check = Check {
             let verified = highest(cluster, "mainstay_backup_last_verified_timestamp_seconds")?;
             let text =
                 "The newest backup is not verified, so its contents may differ from the cluster's data.";
-            (verified < highest(cluster, LAST)?).then(|| {
+            (verified < highest(cluster, LAST_BACKUP_TIME)?).then(|| {
                 Finding::new(Severity::Warning, "", text)
                     .run(command(cluster, "list"), "shows the reason")
                     .run(

@@ -18,6 +18,17 @@ const DISK_BYTES_MAX: u64 = 100 << 30;
 /// burst of work at startup could cause a finding.
 const PERIODS_MIN: u64 = 600;
 
+// The file system type numbers come from Linux's include/uapi/linux/magic.h.
+const NFS: u32 = 0x6969;
+const SMB: u32 = 0x517b;
+const CIFS: u32 = 0xff53_4d42;
+const SMB2: u32 = 0xfe53_4d42;
+const V9FS: u32 = 0x0102_1997;
+const FUSE: u32 = 0x6573_5546;
+const TMPFS: u32 = 0x0102_1994;
+const RAMFS: u32 = 0x8584_58f6;
+const OVERLAYFS: u32 = 0x794c_7630;
+
 pub(super) const FREE: Check = Check {
     name: "disk-free",
     about: "Checks the free space for the data file and the WAL. Reports a warning below 10 % of the disk, or if a \
@@ -29,45 +40,48 @@ pub(super) const FREE: Check = Check {
                 .file_systems
                 .iter()
                 .filter(|system| system.free_bytes.total > 0);
-            sized.filter_map(|system| {
-                let free = system.free_bytes.part;
-                let size = system.free_bytes.total.min(DISK_BYTES_MAX);
-                let needed = (size / 50).max(FREE_BYTES_MIN);
-                let wanted = (size / 10).max(system.data_file_bytes).max(needed);
-                let severity = if free < needed {
-                    Severity::Error
-                } else {
-                    Severity::Warning
-                };
-                (free < wanted).then(|| {
-                    let text = format!(
-                        "{} has only {} free in {}, and will refuse writes when the disk is full.",
-                        member.label(),
-                        format_size(free),
-                        system.path
-                    );
-                    let finding = Finding::new(severity, &member.name, text);
-                    let held = member.metrics.as_ref().and_then(|metrics| metrics.now("mainstay_backup_log_held_bytes"));
-                    let finding = match held.filter(|bytes| *bytes > 0.0) {
-                        Some(bytes) => finding.advise(format!(
-                            "{} of WAL segments are waiting to be archived. To free that space, repair the backup \
-                             target or lower --backup-log-hold.",
-                            format_size(bytes as u64)
-                        )),
-                        None => finding,
-                    };
-                    finding.run(
-                        format!("df -h {}", quoted(&system.path)),
-                        format!(
-                            "on its machine. Free up {} by deleting files outside the data directory",
-                            format_size(wanted - free)
-                        ),
-                    )
-                })
-            })
+            sized.filter_map(|system| low_space(member, system))
         })
     },
 };
+
+fn low_space(member: &Member, system: &FileSystem) -> Option<Finding> {
+    let free = system.free_bytes.part;
+    let size = system.free_bytes.total.min(DISK_BYTES_MAX);
+    let needed = (size / 50).max(FREE_BYTES_MIN);
+    let wanted = (size / 10).max(system.data_file_bytes).max(needed);
+    if free >= wanted {
+        return None;
+    }
+    let severity = if free < needed {
+        Severity::Error
+    } else {
+        Severity::Warning
+    };
+    let text = format!(
+        "{} has only {} free in {}, and will refuse writes when the disk is full.",
+        member.label(),
+        format_size(free),
+        system.path
+    );
+    let finding = Finding::new(severity, &member.name, text);
+    let held = member.metric("mainstay_backup_log_held_bytes");
+    let finding = match held.filter(|bytes| *bytes > 0.0) {
+        Some(bytes) => finding.advise(format!(
+            "{} of WAL segments are waiting to be archived. To free that space, repair the backup \
+             target or lower --backup-log-hold.",
+            format_size(bytes as u64)
+        )),
+        None => finding,
+    };
+    Some(finding.run(
+        format!("df -h {}", quoted(&system.path)),
+        format!(
+            "on its machine. Free up {} by deleting files outside the data directory",
+            format_size(wanted - free)
+        ),
+    ))
+}
 
 pub(super) const KIND: Check = Check {
     name: "disk-kind",
@@ -76,10 +90,9 @@ pub(super) const KIND: Check = Check {
     run: |cluster| {
         on_hosts(cluster, |member, host| {
             host.file_systems.iter().filter_map(|system| {
-                // The file system type numbers come from Linux's include/uapi/linux/magic.h.
                 let place = match system.magic {
-                    0x6969 | 0x517b | 0xff53_4d42 | 0xfe53_4d42 | 0x0102_1997 => "on a network file system, which may lose synced writes and locks",
-                    0x6573_5546 => "on a FUSE file system, which may lose synced writes",
+                    NFS | SMB | CIFS | SMB2 | V9FS => "on a network file system, which may lose synced writes and locks",
+                    FUSE => "on a FUSE file system, which may lose synced writes",
                     _ => volatile(system)?,
                 };
                 let text = format!("The directory {} of {} is {place}.", system.path, member.label());
@@ -96,8 +109,8 @@ pub(super) const KIND: Check = Check {
 pub fn volatile(system: &FileSystem) -> Option<&'static str> {
     match system.magic {
         _ if system.is_empty_dir => Some("on an emptyDir volume, so it will be deleted along with the pod"),
-        0x0102_1994 | 0x8584_58f6 => Some("in RAM, so it will not survive a reboot"),
-        0x794c_7630 => Some("on an overlay file system, so it will be deleted along with the container"),
+        TMPFS | RAMFS => Some("in RAM, so it will not survive a reboot"),
+        OVERLAYFS => Some("on an overlay file system, so it will be deleted along with the container"),
         _ => None,
     }
 }
@@ -206,11 +219,11 @@ pub(super) const SAME_HOST: Check = Check {
             loopback addresses are exempt.",
     run: |cluster| {
         cluster.hosts().next()?;
-        let counts =
+        let is_remote_voter =
             |member: &Member| !member.is_learner && member.peer_urls.iter().any(|url| super::is_remote(url));
         let mut voters: Vec<_> = cluster
             .hosts()
-            .filter(|(member, host)| counts(member) && !host.boot_id.is_empty())
+            .filter(|(member, host)| is_remote_voter(member) && !host.boot_id.is_empty())
             .collect();
         voters.sort_by_key(|(_, host)| &host.boot_id);
         let machines = voters.chunk_by(|(_, one), (_, other)| one.boot_id == other.boot_id);
@@ -240,8 +253,11 @@ pub(super) const CLOCK: Check = Check {
                 .filter_map(|member| Some((member, member.clock?)))
         };
         if clocks().count() < 2 {
-            return (cluster.members.len() == 1 && !cluster.may_lack_members).then(Vec::new);
+            // A single member passes the check. In a larger cluster, we lack the facts for it.
+            let is_alone = cluster.members.len() == 1 && !cluster.may_lack_members;
+            return is_alone.then(Vec::new);
         }
+        // Each offset is only known within bounds, so we take the largest difference that is certain.
         let (ahead, latest) = clocks().max_by(|a, b| a.1.seconds_min.total_cmp(&b.1.seconds_min))?;
         let (behind, earliest) = clocks().min_by(|a, b| a.1.seconds_max.total_cmp(&b.1.seconds_max))?;
         let seconds = latest.seconds_min - earliest.seconds_max;

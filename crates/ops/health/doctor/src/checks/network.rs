@@ -101,11 +101,11 @@ fn is_cut_off(metrics: &Window, to: &Member) -> bool {
     let has_settled = |metrics: &Window| super::usage::uptime(metrics).is_some_and(|up| up > CONNECT_SECONDS);
     has_settled(metrics)
         && to.metrics.as_ref().is_some_and(has_settled)
-        && lacks(&metrics.before, to)
-        && lacks(&metrics.after, to)
+        && is_disconnected(&metrics.before, to)
+        && is_disconnected(&metrics.after, to)
 }
 
-fn lacks(metrics: &Metrics, peer: &Member) -> bool {
+fn is_disconnected(metrics: &Metrics, peer: &Member) -> bool {
     metrics.known_peers().any(|id| id == peer.id) && metrics.active_peers().all(|id| id != peer.id)
 }
 
@@ -113,7 +113,8 @@ fn lacks(metrics: &Metrics, peer: &Member) -> bool {
 /// restart.
 fn may_have_restarted(metrics: &Window, peer: &Member) -> bool {
     let breaks = increase(metrics, "etcd_network_disconnected_peers_total", "Remote", peer);
-    breaks <= BREAKS_MAX && (breaks > 0.0 || lacks(&metrics.before, peer) || lacks(&metrics.after, peer))
+    breaks <= BREAKS_MAX
+        && (breaks > 0.0 || is_disconnected(&metrics.before, peer) || is_disconnected(&metrics.after, peer))
 }
 
 /// How much the series of a counter that name `peer` in `label` have grown during the window.

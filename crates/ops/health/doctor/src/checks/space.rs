@@ -18,12 +18,8 @@ pub(super) const ALARM: Check = Check {
         // Every member that refuses a write raises its own NOSPACE alarm. They all have the same cause, so we report
         // only the fullest member.
         let share_of = |id: MemberId| {
-            cluster
-                .members
-                .iter()
-                .find(|member| member.id == id)
-                .and_then(Member::used_share)
-                .unwrap_or(0.0)
+            let member = cluster.members.iter().find(|member| member.id == id);
+            member.map_or(0.0, quota_share)
         };
         let (full, others): (Vec<&(MemberId, AlarmType)>, Vec<_>) = cluster
             .alarms
@@ -33,45 +29,66 @@ pub(super) const ALARM: Check = Check {
         let fullest = full
             .into_iter()
             .max_by(|one, other| share_of(one.0).total_cmp(&share_of(other.0)));
-        let findings = others.into_iter().chain(fullest).map(|(id, alarm)| {
-            let member = cluster.members.iter().find(|member| member.id == *id);
-            let name = match member {
-                Some(member) => member.label(),
-                None if *id == MemberId::NONE => "A member".to_owned(),
-                None => format!("{id:x}"),
-            };
-            let mut finding = match alarm {
-                AlarmType::Corrupt => Finding::new(
-                    Severity::Error,
-                    &name,
-                    format!("{name} has a CORRUPT alarm because the members' data differs. The cluster is refusing \
-                        writes."),
-                )
-                .run("etcdctl endpoint hashkv --cluster", "shows which members differ. Disarm the alarm only after \
-                    the repair")
-                .advise("If the leader runs etcd, the alarm may name a healthy member, because etcd always blames a \
-                    follower.")
-                .advise(super::members::CHOOSE_DATA),
-                _ if member.is_none() && *id != MemberId::NONE && !cluster.may_lack_members => {
-                    let text = format!("The former member {name} left a NOSPACE alarm behind, so the cluster is \
-                        refusing writes.");
-                    Finding::new(Severity::Error, &name, text).run("etcdctl alarm disarm", "lets writes resume if there is enough space")
-                }
-                _ => no_space(cluster, &name, member),
-            };
-            finding = finding.causes(Impact::Outage, match alarm {
-                AlarmType::Corrupt => "A member's data is corrupt (alarm CORRUPT), so writes are refused.",
-                _ => "The database is full (alarm NOSPACE), so writes are refused.",
-            });
-            finding.alarm = Some(*alarm);
-            if *id == MemberId::NONE {
-                finding.member.clear();
-            }
-            finding
-        });
+        let reported = others.into_iter().chain(fullest);
+        let findings = reported.map(|(id, alarm)| active_alarm(cluster, *id, *alarm));
         Some(findings.collect())
     },
 };
+
+/// The share of its quota that a member uses, or 0 if it has no quota or doesn't respond.
+fn quota_share(member: &Member) -> f64 {
+    member.used_share().unwrap_or(0.0)
+}
+
+/// The finding for an alarm of the member `id`, which is `MemberId::NONE` if we don't know whose alarm it is.
+fn active_alarm(cluster: &Cluster, id: MemberId, alarm: AlarmType) -> Finding {
+    let member = cluster.members.iter().find(|member| member.id == id);
+    let name = match member {
+        Some(member) => member.label(),
+        None if id == MemberId::NONE => "A member".to_owned(),
+        None => format!("{id:x}"),
+    };
+    let is_former_member = member.is_none() && id != MemberId::NONE && !cluster.may_lack_members;
+    let finding = match alarm {
+        AlarmType::Corrupt => corrupt(&name),
+        _ if is_former_member => {
+            let text = format!(
+                "The former member {name} left a NOSPACE alarm behind, so the cluster is refusing writes."
+            );
+            Finding::new(Severity::Error, &name, text).run(
+                "etcdctl alarm disarm",
+                "lets writes resume if there is enough space",
+            )
+        }
+        _ => no_space(cluster, &name, member),
+    };
+    let summary = match alarm {
+        AlarmType::Corrupt => "A member's data is corrupt (alarm CORRUPT), so writes are refused.",
+        _ => "The database is full (alarm NOSPACE), so writes are refused.",
+    };
+    let mut finding = finding.causes(Impact::Outage, summary);
+    finding.alarm = Some(alarm);
+    if id == MemberId::NONE {
+        finding.member.clear();
+    }
+    finding
+}
+
+fn corrupt(name: &str) -> Finding {
+    let text = format!(
+        "{name} has a CORRUPT alarm because the members' data differs. The cluster is refusing writes."
+    );
+    Finding::new(Severity::Error, name, text)
+        .run(
+            "etcdctl endpoint hashkv --cluster",
+            "shows which members differ. Disarm the alarm only after the repair",
+        )
+        .advise(
+            "If the leader runs etcd, the alarm may name a healthy member, because etcd always blames a \
+             follower.",
+        )
+        .advise(super::members::CHOOSE_DATA)
+}
 
 /// The finding for a NOSPACE alarm that `member` has raised. The store may no longer be full, because etcd keeps the
 /// alarm until someone disarms it, even if the member that raised it is down.
@@ -80,11 +97,10 @@ fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
         let text = format!("{name} has raised a NOSPACE alarm{why}. The cluster is refusing writes.");
         Finding::new(Severity::Error, name, text)
     };
-    let share_of = |member: &Member| member.used_share().unwrap_or(0.0);
     let (share, subject) = match member.filter(|member| member.status.is_some()) {
-        Some(member) => (Some(share_of(member)), "but now"),
+        Some(member) => (Some(quota_share(member)), "but now"),
         None => {
-            let shares = cluster.running().map(|(member, _)| share_of(member));
+            let shares = cluster.running().map(|(member, _)| quota_share(member));
             (shares.max_by(f64::total_cmp), "but the fullest running member")
         }
     };
@@ -116,11 +132,11 @@ fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
             "discards old revisions. If that doesn't free enough, delete some keys and run 'doctor' again",
         ),
     };
-    let runs_etcd = cluster
+    let may_run_etcd = cluster
         .members
         .iter()
         .any(|member| member.is_mainstay() != Some(true));
-    let defragmented = match runs_etcd {
+    let defragmented = match may_run_etcd {
         true => compacted.run("etcdctl defrag --cluster", "shrinks the data files"),
         false => compacted,
     };
@@ -167,19 +183,21 @@ pub(super) const QUOTA: Check = Check {
     run: |cluster| {
         // Only the fullest member matters, because reaching its quota stops writes for the whole cluster. Once writes
         // have stopped, the `alarm` check reports the problem instead.
-        let share_of = |member: &Member| member.used_share().unwrap_or(0.0);
         let fullest = cluster
             .running()
             // A damaged member leaves the quota to the others.
             .filter(|(member, _)| !member.has_gauge(super::damage::DAMAGED_GAUGE))
-            .max_by(|one, other| share_of(one.0).total_cmp(&share_of(other.0)));
+            .max_by(|(one, _), (other, _)| quota_share(one).total_cmp(&quota_share(other)));
         let has_alarm = cluster
             .alarms
             .iter()
             .flatten()
             .any(|(_, alarm)| *alarm == AlarmType::Nospace);
         each(fullest.into_iter(), |(member, status)| {
-            let share = member.used_share().filter(|_| !has_alarm)?;
+            if has_alarm {
+                return None;
+            }
+            let share = member.used_share()?;
             let severity = Severity::above(share, [0.65, 0.75, 0.85])?;
             let text = format!(
                 "{} uses {:.0} % of its {} quota. At 100 %, the cluster will refuse writes.",
@@ -187,20 +205,16 @@ pub(super) const QUOTA: Check = Check {
                 share * 100.0,
                 format_size(member.usage()?.quota_bytes?),
             );
-            let finding = match Finding::new(severity, &member.name, text) {
-                error if severity == Severity::Error => {
-                    error.causes(Impact::Risk, "The database is nearly full.")
-                }
-                finding => finding,
-            };
-            let finding =
-                match status.db_size_in_use < status.db_size / 2 && member.is_mainstay() != Some(true) {
-                    true => finding.run(
-                        defragment(member),
-                        "frees more than half of the file, but the member won't respond while it runs",
-                    ),
-                    false => finding,
-                };
+            let mut finding = Finding::new(severity, &member.name, text);
+            if severity == Severity::Error {
+                finding = finding.causes(Impact::Risk, "The database is nearly full.");
+            }
+            if status.db_size_in_use < status.db_size / 2 && member.is_mainstay() != Some(true) {
+                finding = finding.run(
+                    defragment(member),
+                    "frees more than half of the file, but the member won't respond while it runs",
+                );
+            }
             Some(
                 with_contents(finding, cluster)
                     .run("etcdctl endpoint status -w table", "shows the database sizes")

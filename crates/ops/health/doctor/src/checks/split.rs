@@ -8,6 +8,9 @@ use super::{Check, names, quoted, url_of};
 use crate::facts::{Cluster, ForeignMember, Found, Member, RECOVERY_LEAP, Stranger};
 use crate::finding::{Finding, Impact, Severity};
 
+const COMPARE: &str = "Each cluster may have writes that the other lacks, whatever their revisions are. To compare them, \
+    see docs/runbooks/split.md.";
+
 pub(super) const SPLIT: Check = Check {
     name: "split",
     about: "Reports an error if a member refuses writes because another cluster may have taken the place of its own, or \
@@ -36,7 +39,9 @@ fn fenced_members(cluster: &Cluster) -> Option<Finding> {
             return Some(fenced(member, host.rivals(), reason).causes(Impact::Reduced, summary));
         }
     }
-    let finding = Finding::new(Severity::Error, &members.first()?.name, &summary)
+    // No member has told us a reason, so we only have the metrics to go by.
+    let first_fenced = members.first()?;
+    let finding = Finding::new(Severity::Error, &first_fenced.name, &summary)
         .causes(Impact::Reduced, summary)
         .advise("Run 'mainstay doctor' as the root user to see the reason and your choices.");
     Some(finding)
@@ -239,9 +244,6 @@ fn rivals_of(cluster: &Cluster, member: &Member, rivals: &[Rival]) -> Option<Fin
         None => finding.advise(format!("{listed} can only join this cluster once it has a leader again.")),
     })
 }
-
-const COMPARE: &str = "Each cluster may have writes that the other lacks, whatever their revisions are. To compare them, \
-    see docs/runbooks/split.md.";
 
 /// Says where each side stands, as sentences with a leading space.
 fn positions(member: &Member, rivals: &[Rival]) -> String {

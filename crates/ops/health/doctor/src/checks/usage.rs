@@ -5,7 +5,7 @@ use crate::finding::{Action, Finding, Severity};
 use crate::metrics::{Metrics, Window};
 
 /// With fewer calls than this, a percentage would be meaningless.
-const CALLS_MIN: f64 = 100.0;
+const CALLS_MIN: f64 = 1000.0;
 
 /// Seconds since the member started.
 pub(super) fn uptime(metrics: &Window) -> Option<f64> {
@@ -102,14 +102,15 @@ pub(super) const ONE_SIDED: Check = Check {
             let grown = calls(&metrics.after) - calls(&metrics.before);
             (member, grown)
         });
-        let shares: Vec<_> = known.collect();
-        let all: f64 = shares.iter().map(|(_, calls)| calls).sum();
-        if shares.is_empty() || shares.len() < cluster.members.len() {
+        let counts: Vec<_> = known.collect();
+        let all: f64 = counts.iter().map(|(_, calls)| calls).sum();
+        if counts.is_empty() || counts.len() < cluster.members.len() {
             return None;
         }
-        let busy = shares
-            .iter()
-            .filter(|(_, calls)| shares.len() > 1 && all >= 10.0 * CALLS_MIN && *calls > all * 0.8);
+        if counts.len() == 1 || all < CALLS_MIN {
+            return Some(Vec::new());
+        }
+        let busy = counts.iter().filter(|(_, calls)| *calls > all * 0.8);
         let findings = busy.map(|(member, calls)| {
             let text = format!(
                 "{} serves {:.0} % of all calls, so the load is unevenly spread.",

@@ -53,6 +53,7 @@ pub(crate) fn throttled_periods(root: &Path, groups: &str) -> Option<Share> {
     })
 }
 
+/// The largest `share` among our cgroup and its ancestors.
 fn largest(
     root: &Path,
     groups: &str,
@@ -78,7 +79,9 @@ fn hierarchy(root: &Path, groups: &str, controller: &str) -> Vec<PathBuf> {
 /// The directory of our cgroup for one controller. Pass an empty controller for cgroup v2, whose line names none.
 fn directory(root: &Path, groups: &str, controller: &str) -> Option<PathBuf> {
     groups.lines().find_map(|line| {
-        let (controllers, path) = line.split_once(':')?.1.split_once(":/")?;
+        // A line looks like `4:cpu,cpuacct:/path` in v1, and `0::/path` in v2.
+        let (_hierarchy_id, rest) = line.split_once(':')?;
+        let (controllers, path) = rest.split_once(":/")?;
         controllers
             .split(',')
             .any(|name| name == controller)

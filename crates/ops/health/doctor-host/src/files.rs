@@ -89,11 +89,13 @@ fn is_empty_dir(mountinfo: &str, dir: &Path) -> bool {
 
 /// Whether every user may read a file, and may enter all directories above it.
 pub(crate) fn is_exposed(file: &Path) -> bool {
+    const OTHERS_READ: u32 = 0o004;
+    const OTHERS_ENTER: u32 = 0o001;
     let allows = |path: &Path, bit: u32| fs::metadata(path).is_ok_and(|found| found.mode() & bit != 0);
-    allows(file, 0o004)
+    allows(file, OTHERS_READ)
         && file
             .canonicalize()
-            .is_ok_and(|file| file.ancestors().skip(1).all(|dir| allows(dir, 0o001)))
+            .is_ok_and(|file| file.ancestors().skip(1).all(|dir| allows(dir, OTHERS_ENTER)))
 }
 
 #[cfg(test)]

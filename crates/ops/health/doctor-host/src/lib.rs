@@ -95,7 +95,10 @@ pub fn of_settings(config: &Config) -> Host {
 /// The file system of a backup target, or `None` for a bucket.
 pub fn backup_file_system(target: &str) -> Option<doctor::FileSystem> {
     let dir = Path::new(target.strip_prefix("file://").unwrap_or(target));
-    files::file_system(dir.is_absolute().then_some(dir)?, 0)
+    if !dir.is_absolute() {
+        return None;
+    }
+    files::file_system(dir, 0)
 }
 
 /// The file in which a member remembers its backup targets (see `backup::Guard`).

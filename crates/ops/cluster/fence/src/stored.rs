@@ -22,6 +22,7 @@ impl DecisionNumber {
 #[serde(default)]
 pub(crate) struct Fence {
     standing: crate::Standing,
+    /// If this is missing, the member counts as having served unless it has rivals or has evicted members.
     has_served: Option<bool>,
     /// The separate clusters for whose sake version 1.2 may have refused writes.
     rivals: BTreeMap<String, IgnoredAny>,

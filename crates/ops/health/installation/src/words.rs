@@ -26,16 +26,17 @@ pub fn quote(word: &str) -> String {
 pub(crate) fn split(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = None::<String>;
-    let mut open = None;
+    let mut open_quote = None;
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
-        match (c, open) {
+        match (c, open_quote) {
             ('\\', None | Some('"')) => word.get_or_insert_default().extend(chars.next()),
             ('"' | '\'', None) => {
-                open = Some(c);
+                open_quote = Some(c);
+                // Even empty quotes make a word.
                 word.get_or_insert_default();
             }
-            _ if open == Some(c) => open = None,
+            _ if open_quote == Some(c) => open_quote = None,
             (_, None) if c.is_whitespace() => words.extend(word.take()),
             _ => word.get_or_insert_default().push(c),
         }
@@ -74,10 +75,13 @@ pub(crate) fn expand(text: &str, [open, close]: [char; 2], value: &dyn Fn(&str) 
         done.push_str(before);
         let variable = after.strip_prefix(open).and_then(|inner| inner.split_once(close));
         let known = variable.and_then(|(name, tail)| Some((value(name)?, tail)));
-        let (replacement, tail) =
-            known.unwrap_or_else(|| ("$".to_owned(), after.strip_prefix('$').unwrap_or(after)));
-        done.push_str(&replacement);
-        rest = tail;
+        if let Some((replacement, tail)) = known {
+            done.push_str(&replacement);
+            rest = tail;
+        } else {
+            done.push('$');
+            rest = after.strip_prefix('$').unwrap_or(after);
+        }
     }
     done + rest
 }
@@ -89,7 +93,7 @@ pub(crate) fn server_args(words: &[String]) -> Option<&[String]> {
     let name = program.rsplit('/').next()?;
     let args = match args.first() {
         Some(word) if word == "server" && name.starts_with("mainstay") => &args[1..],
-        _ if name == "etcd" || name.starts_with("mainstay") && !has_command(args) => args,
+        _ if name == "etcd" || (name.starts_with("mainstay") && !has_command(args)) => args,
         _ => return None,
     };
     let is_flag = |word: &String| word.starts_with('-');
@@ -116,6 +120,7 @@ pub(crate) fn unwrap_server(words: &[String], env: &mut Env) -> Result<Vec<Strin
     let is_wrapper = program.is_some_and(|name| {
         name.contains('=') || ["exec", "env", "nice", "ionice", "taskset", "chrt", "numactl"].contains(&name)
     });
+    // We don't parse a wrapper's own arguments, so the server's command may start at any word.
     let starts = if is_wrapper { words.len() } else { 1 };
     for start in 0..starts.min(words.len()) {
         if let Some(args) = server_args(&words[start..]) {
@@ -131,15 +136,10 @@ pub(crate) fn unwrap_server(words: &[String], env: &mut Env) -> Result<Vec<Strin
 /// its dollar sign, so that `launch` can reject it if it ends up in an important setting.
 fn run_script(script: &str, env: &mut Env) -> Result<Vec<String>, String> {
     for line in lines(script) {
-        let value = |name: &str| get(env, name).map(str::to_owned);
-        let expanded = |word: &String| {
-            let (start, name) = word.split_once('$').unwrap_or((word, ""));
-            value(name).map_or_else(
-                || expand(word, ['{', '}'], &value),
-                |value| start.to_owned() + &value,
-            )
-        };
-        let words: Vec<String> = split(&line).iter().map(expanded).collect();
+        let words: Vec<String> = split(&line)
+            .iter()
+            .map(|word| expand_shell_word(word, env))
+            .collect();
         match words.as_slice() {
             [word, ..] if word == "." || word == "source" => {
                 return Err("its script reads another file".into());
@@ -164,4 +164,14 @@ fn run_script(script: &str, env: &mut Env) -> Result<Vec<String>, String> {
         }
     }
     Err("its script does not start the server directly".into())
+}
+
+/// Expands a `$NAME` that reaches to the end of the word, or else every `${NAME}` in it.
+fn expand_shell_word(word: &str, env: &[(String, String)]) -> String {
+    let value_of = |name: &str| get(env, name).map(str::to_owned);
+    let (start, name) = word.split_once('$').unwrap_or((word, ""));
+    match value_of(name) {
+        Some(value) => start.to_owned() + &value,
+        None => expand(word, ['{', '}'], &value_of),
+    }
 }

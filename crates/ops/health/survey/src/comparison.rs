@@ -76,19 +76,21 @@ pub(crate) async fn compare_data(options: &Options, contacts: &mut [Contact], cl
 /// The position of the best contact with a member, which is one that serves gRPC.
 fn contact_of(contacts: &[Contact], id: MemberId) -> Option<usize> {
     let own = (0..contacts.len()).filter(|at| contacts[*at].id == id);
+    // Only a contact that serves gRPC has a cluster ID, and `Some` ranks above `None`.
     own.max_by_key(|at| contacts[*at].cluster_id)
 }
 
 /// Asks one member that runs Mainstay for the digests of all of them.
 async fn collect_digests(options: &Options, contacts: &mut [Contact], cluster: &mut Cluster) {
     // Version 1.2 has neither digests nor this metric.
-    let is_expected =
+    let supports_digests =
         |member: &doctor::Member| member.status.is_some() && member.metric("mainstay_sidelined").is_some();
-    let expected = Vec::from_iter(cluster.members.iter().filter(|member| is_expected(member)));
-    if expected.len() < 2 {
+    let capable = Vec::from_iter(cluster.members.iter().filter(|member| supports_digests(member)));
+    if capable.len() < 2 {
         return;
     }
-    let asked = expected.iter().max_by_key(|member| member.can_read);
+    // Prefer a member that has completed a linearizable read: `Some(true)` ranks highest.
+    let asked = capable.iter().max_by_key(|member| member.can_read);
     let Some(at) = asked.and_then(|member| contact_of(contacts, member.id)) else {
         return;
     };
@@ -102,16 +104,17 @@ async fn collect_digests(options: &Options, contacts: &mut [Contact], cluster: &
     let reports = match response.await {
         Ok(response) => response.reports.into_iter(),
         Err(error) => {
-            return cluster.obstacles.push(format!(
+            cluster.obstacles.push(format!(
                 "The members' data could not be compared in full: {error}."
             ));
+            return;
         }
     };
     cluster.digests = reports
         .filter_map(|report| Some((MemberId(report.member_id), report.digest?)))
         .collect();
     for member in &mut cluster.members {
-        if is_expected(member) && !cluster.digests.contains_key(&member.id) {
+        if supports_digests(member) && !cluster.digests.contains_key(&member.id) {
             let text = "it couldn't read all its data in time for the comparison";
             member.obstacle.get_or_insert(text.to_owned());
         }
@@ -244,12 +247,12 @@ async fn differing_keys(
     let mut from = Bytes::from_static(UNBOUNDED);
     let mut keys = BTreeSet::new();
     while keys.len() <= DIFFERING_KEYS_MAX {
-        let left = read_page(options, &contacts[left.contact], left.revision, &from).await?;
-        let right = read_page(options, &contacts[right.contact], right.revision, &from).await?;
+        let left_page = read_page(options, &contacts[left.contact], left.revision, &from).await?;
+        let right_page = read_page(options, &contacts[right.contact], right.revision, &from).await?;
         // The pages may end at different keys, and we can only judge the range that both cover.
-        let unfinished = [&left, &right].into_iter().filter(|page| page.more);
+        let unfinished = [&left_page, &right_page].into_iter().filter(|page| page.more);
         let last = unfinished.filter_map(|page| Some(&page.kvs.last()?.key)).min();
-        for (one, other) in [(&left, &right), (&right, &left)] {
+        for (one, other) in [(&left_page, &right_page), (&right_page, &left_page)] {
             for pair in &one.kvs {
                 let is_covered = last.is_none_or(|last| pair.key <= last);
                 if is_covered && !other.kvs.contains(pair) {

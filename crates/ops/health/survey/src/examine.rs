@@ -238,7 +238,9 @@ async fn ask_for_more(
         }
         // If `contact.obstacle` is set, it already explains the error (such as a failed login), so don't report it a
         // second time.
-        if let Some(error) = asked.err().filter(|_| contact.obstacle.is_none()) {
+        if let Err(error) = asked
+            && contact.obstacle.is_none()
+        {
             cluster.obstacles.push(match error.needs_login() {
                 true => format!("The cluster was not fully checked, because {}.", contact::LOGIN),
                 false => format!("The alarms or leases were not checked: {error}."),
@@ -314,23 +316,20 @@ fn add_facts(member: &mut Member, contact: &Contact, seen: &Observation) {
     // The first reading will do if the second one has failed.
     let after = seen.after.as_ref().ok().or(contact.metrics.as_ref());
     let metrics = contact.metrics.clone().zip(after.cloned());
-    member.can_read = member.can_read.max(Some(seen.can_read));
+    member.can_read = Some(seen.can_read || member.can_read == Some(true));
     member.clock = member.clock.or(contact.clock);
     // Facts about the machine count for more than metrics.
     if (host.is_some(), metrics.is_some()) < (member.host.is_some(), member.metrics.is_some()) {
         return;
     }
+    let is_http_only = contact.cluster_id.is_none();
+    // A status that was reconstructed from metrics has no term.
+    let has_grpc_status = member.status.as_ref().is_some_and(|status| status.raft_term > 0);
     member.obstacle = match (&contact.obstacle, &seen.after) {
         (None, Err(error)) => Some(format!("it stopped responding during the checks: {error}")),
         // This URL of an etcd member serves only HTTP, so it couldn't give us all facts. That isn't worth reporting,
         // because the member has answered over gRPC at another URL.
-        (Some(_), Ok(after))
-            if !after.is_mainstay()
-                && contact.cluster_id.is_none()
-                && member.status.as_ref().is_some_and(|status| status.raft_term > 0) =>
-        {
-            None
-        }
+        (Some(_), Ok(after)) if !after.is_mainstay() && is_http_only && has_grpc_status => None,
         (obstacle, _) => obstacle.clone(),
     };
     member.host = host;

@@ -74,6 +74,7 @@ impl Fullness {
         SMALL_GROWTH_BYTES.saturating_mul(self.room()) / room_at_first
     }
 
+    /// How much the current objects can grow until they alone reach [`COMPACT_PERCENT`].
     fn room(self) -> u64 {
         self.percent(COMPACT_PERCENT).saturating_sub(self.needed)
     }

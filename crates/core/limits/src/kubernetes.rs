@@ -60,8 +60,12 @@ pub fn resource(key: &[u8]) -> Option<Range<usize>> {
     let after_segment = |from: usize| Some(from + key[from..].iter().position(|byte| *byte == b'/')? + 1);
     let start = ROOTS.iter().find(|root| key.starts_with(root))?.len();
     let end = after_segment(start)?;
-    let has_second = key[start..end].contains(&b'.') || &key[start..end] == b"services/";
-    Some(start..after_segment(end).filter(|_| has_second).unwrap_or(end))
+    let first = &key[start..end];
+    let has_second = first.contains(&b'.') || first == b"services/";
+    if has_second && let Some(second_end) = after_segment(end) {
+        return Some(start..second_end);
+    }
+    Some(start..end)
 }
 
 /// The name by which `kubectl` knows the resource of a key.

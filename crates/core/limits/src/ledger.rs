@@ -190,8 +190,8 @@ impl Limits {
         let rules = ledger.rules.clone();
         let mut covered = BTreeMap::<_, Vec<Put<'_>>>::new();
         for put in attempt.puts {
-            for limit in rules.matching(&put.request.key) {
-                covered.entry(limit).or_default().push(*put);
+            for (position, prefix) in rules.matching(&put.request.key) {
+                covered.entry((position, prefix)).or_default().push(*put);
             }
         }
         for ((position, prefix), puts) in covered {
@@ -202,7 +202,7 @@ impl Limits {
             let view = attempt.views.peek();
             account.seen = view.reader().size(prefix);
             let added = larger_branch(&puts, |put| put.growth(&view.reader()));
-            if let Some(limit) = account.exceeded_limit(rule, account.seen + in_flight, added) {
+            if let Err(limit) = account.check_growth(rule, account.seen + in_flight, added) {
                 self.count(mode_of(rule));
                 account.refusals.add(attempt);
                 if !rule.only_warns {
@@ -217,8 +217,8 @@ impl Limits {
     /// Checks a write against the rule of the quota guard.
     fn guard_quota(&self, attempt: &Attempt<'_>, charge: &mut Charge) -> Result<(), Status> {
         let size = larger_branch(attempt.puts, |put| put.size());
-        let earlier = charge.hold(&self.in_flight, size);
-        let Some(fullness) = lock(&self.fullness).map(|it| it.plus(earlier.stored_bytes())) else {
+        let earlier_in_flight = charge.hold(&self.in_flight, size);
+        let Some(fullness) = lock(&self.fullness).map(|it| it.plus(earlier_in_flight.stored_bytes())) else {
             return Ok(());
         };
         let view = attempt.views.peek();
@@ -376,24 +376,25 @@ impl Account {
         self.seen.keys > rule.max.keys / 2 || self.seen.bytes > rule.max.bytes / 2
     }
 
-    /// Describes the limit that `added` would exceed on top of `load`, unless the allowance for cleaning up pays for it.
-    fn exceeded_limit(&mut self, rule: &Rule, load: Size, added: Size) -> Option<String> {
+    /// Checks whether `added` fits on top of `load`, and describes the exceeded limit otherwise. A small update that doesn't
+    /// fit is still accepted as long as we can deduct it from `cleanup_bytes`.
+    fn check_growth(&mut self, rule: &Rule, load: Size, added: Size) -> Result<(), String> {
         if load.bytes <= rule.max.bytes {
             self.cleanup_bytes = None;
         }
         if added.keys > 0 && (load + added).keys > rule.max.keys {
-            return Some(format!("{} keys", rule.max.keys));
+            return Err(format!("{} keys", rule.max.keys));
         } else if added.bytes == 0 || (load + added).bytes <= rule.max.bytes {
-            return None;
+            return Ok(());
         }
         let left = self
             .cleanup_bytes
             .unwrap_or(CLEANUP_BYTES_MIN.max(load.bytes * CLEANUP_PERCENT / 100));
         if added.keys > 0 || added.bytes > SMALL_GROWTH_BYTES.min(left) {
-            return Some(format_size(rule.max.bytes));
+            return Err(format_size(rule.max.bytes));
         }
         self.cleanup_bytes = Some(left - added.bytes);
-        None
+        Ok(())
     }
 }
 

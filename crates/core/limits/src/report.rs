@@ -72,14 +72,19 @@ pub fn merge(rows: impl IntoIterator<Item = Row>) -> Vec<Row> {
         if let Some(other) = merged.remove(&key) {
             let refusals = row.refusals.saturating_add(other.refusals);
             let age = |row: &Row| row.refused_seconds_ago.unwrap_or(u64::MAX);
+            let last_refused = std::cmp::min_by_key(other, row, age);
             row = Row {
                 refusals,
-                ..std::cmp::min_by_key(other, row, age)
+                ..last_refused
             };
         }
         merged.insert(key, row);
     }
     let mut rows = Vec::from_iter(merged.into_values());
-    rows.sort_by(|one, other| (other.is_hit().cmp(&one.is_hit())).then(other.used.total_cmp(&one.used)));
+    rows.sort_by(|one, other| {
+        let hit_first = other.is_hit().cmp(&one.is_hit());
+        let fullest_first = other.used.total_cmp(&one.used);
+        hit_first.then(fullest_first)
+    });
     rows
 }

@@ -120,9 +120,10 @@ impl Rule {
         if prefix.starts_with(['"', '\'']) {
             return Err(r"a prefix needs no quotes. Write a space as \x20");
         }
-        let (head, tail) = prefix
-            .split_once('*')
-            .map_or((prefix, None), |(head, tail)| (head, Some(tail)));
+        let (head, tail) = match prefix.split_once('*') {
+            Some((head, tail)) => (head, Some(tail)),
+            None => (prefix, None),
+        };
         if tail.is_some_and(|tail| !tail.starts_with('/') || tail.contains('*')) {
             return Err(
                 "a pattern has one *, followed by a slash, as in /tenants/*/. A plain prefix needs no *",
@@ -183,8 +184,9 @@ impl Rule {
         let Some(tail) = &self.tail else {
             return Some(&key[..self.head.len()]);
         };
-        let tenant = rest.iter().position(|byte| *byte == b'/')?;
-        (rest[tenant..].starts_with(tail)).then(|| &key[..self.head.len() + tenant + tail.len()])
+        let tenant_len = rest.iter().position(|byte| *byte == b'/')?;
+        let prefix_len = self.head.len() + tenant_len + tail.len();
+        rest[tenant_len..].starts_with(tail).then(|| &key[..prefix_len])
     }
 }
 
@@ -218,12 +220,16 @@ fn unescape(text: &str) -> Result<Vec<u8>, &'static str> {
     let mut parts = text.split('\\');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
-        let escape = part.strip_prefix('x').and_then(|rest| rest.split_at_checked(2));
-        let escape = escape.and_then(|(digits, rest)| Some((u8::from_str_radix(digits, 16).ok()?, rest)));
-        let (byte, rest) =
-            escape.ok_or(r"a backslash must be followed by x and two hexadecimal digits, as in \x20")?;
+        let (byte, rest) = split_escape(part)
+            .ok_or(r"a backslash must be followed by x and two hexadecimal digits, as in \x20")?;
         bytes.push(byte);
         bytes.extend(rest.as_bytes());
     }
     Ok(bytes)
+}
+
+/// Splits the text after a backslash into the byte that its `xNN` stands for, and the rest.
+fn split_escape(text: &str) -> Option<(u8, &str)> {
+    let (digits, rest) = text.strip_prefix('x')?.split_at_checked(2)?;
+    Some((u8::from_str_radix(digits, 16).ok()?, rest))
 }

@@ -27,7 +27,7 @@ pub(crate) struct Put<'a> {
     pub request: &'a PutRequest,
     branch: Branch,
     /// The revision that its key must have. Kubernetes sends its updates like that, and they can't create the key.
-    replaces: Option<Revision>,
+    required_revision: Option<Revision>,
 }
 
 /// A branch of the outermost transaction. A put by itself counts as `Success`.
@@ -47,15 +47,18 @@ impl<'a> Write<'a> {
             Write::Put(request) => puts.push(Put {
                 request,
                 branch: Branch::Success,
-                replaces: None,
+                required_revision: None,
             }),
             Write::Txn(txn) => {
                 collect(&txn.success, &txn.compare, Branch::Success, &mut puts);
                 collect(&txn.failure, &[], Branch::Failure, &mut puts);
             }
         }
+        // A put that requires an outdated revision adds nothing, so whether we admit it would reveal the key's revision.
         for put in &mut puts {
-            put.replaces = put.replaces.filter(|_| may_read(&put.request.key));
+            if put.required_revision.is_some() && !may_read(&put.request.key) {
+                put.required_revision = None;
+            }
         }
         puts
     }
@@ -68,7 +71,7 @@ fn collect<'a>(ops: &'a [RequestOp], conditions: &[Compare], branch: Branch, put
             Some(Request::RequestPut(request)) => puts.push(Put {
                 request,
                 branch,
-                replaces: conditions
+                required_revision: conditions
                     .iter()
                     .find_map(|it| required_revision(it, &request.key)),
             }),
@@ -81,6 +84,7 @@ fn collect<'a>(ops: &'a [RequestOp], conditions: &[Compare], branch: Branch, put
     }
 }
 
+/// The revision that `condition` requires of `key`, unless that is 0, which stands for a missing key.
 fn required_revision(condition: &Compare, key: &[u8]) -> Option<Revision> {
     let Some(TargetUnion::ModRevision(revision @ 1..)) = condition.target_union else {
         return None;
@@ -102,18 +106,17 @@ impl Put<'_> {
     /// What it would add to the current keys. A value that shrinks earns no credit, because it may never be written.
     pub fn growth(&self, reader: &Reader<'_>) -> Size {
         let old = reader.info(&self.request.key, reader.revision());
-        let is_too_late = self.replaces.is_some_and(|wanted| {
-            wanted <= reader.revision() && old.is_none_or(|old| old.modified.main != wanted)
+        let is_outdated = self.required_revision.is_some_and(|required| {
+            required <= reader.revision() && old.is_none_or(|old| old.modified.main != required)
         });
-        if is_too_late || self.request.ignore_value {
+        if is_outdated || self.request.ignore_value {
             return Size::default();
         }
+        let creates_key = old.is_none() && self.required_revision.is_none();
+        let old_bytes: u64 = old.map_or(0, |old| old.bytes.into());
         Size {
-            keys: u64::from(old.is_none() && self.replaces.is_none()),
-            bytes: self
-                .size()
-                .bytes
-                .saturating_sub(old.map_or(0, |old| old.bytes.into())),
+            keys: u64::from(creates_key),
+            bytes: self.size().bytes.saturating_sub(old_bytes),
         }
     }
 }

@@ -21,14 +21,15 @@ const NEVER_RESTORED: LogIndex = LogIndex(1);
 /// Sets the flags of a message that `raft` is about to send.
 pub(crate) fn set(message: &mut Message, raft: &Raft, allows_early_elections: bool) {
     let is_heartbeat = message.kind == MessageKind::Heartbeat;
-    let is_claim = is_heartbeat || matches!(message.kind, MessageKind::Vote | MessageKind::PreVote);
-    if is_claim && raft.first_index() == LogIndex(1) {
+    let is_vote_request = matches!(message.kind, MessageKind::Vote | MessageKind::PreVote);
+    if (is_heartbeat || is_vote_request) && raft.first_index() == LogIndex(1) {
         message.reject_hint = NEVER_RESTORED;
     }
+    // On a heartbeat, this lets followers bind their proposals to the term.
     message.reject |= is_heartbeat;
     if is_heartbeat && message.to.is_replica() {
         message.log_term = message.term;
-    } else if is_heartbeat && allows_early_elections || message.kind == MessageKind::HeartbeatResponse {
+    } else if (is_heartbeat && allows_early_elections) || message.kind == MessageKind::HeartbeatResponse {
         message.log_term = message.term + 1;
     }
 }

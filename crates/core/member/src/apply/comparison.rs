@@ -87,11 +87,11 @@ impl Round {
 
     fn standing_of(&self, own: Digest) -> Standing {
         let digests = Vec::from_iter(self.votes().map(|(digest, _)| digest));
-        let is_old_news = self
+        let only_outvoted_differ = self
             .votes()
             .all(|(digest, report)| digest == own || report.is_outvoted);
         match standing(own, &digests, self.voters.len()) {
-            Standing::Differs if is_old_news => Standing::Unknown,
+            Standing::Differs if only_outvoted_differ => Standing::Unknown,
             standing => standing,
         }
     }
@@ -189,13 +189,14 @@ impl ApplyStage {
             return;
         }
         // The data of a journal's member comes from the journal, where no other member has a vote.
-        let is_alone = self.shared.journal.is_some() && !self.is_disputed()
-            || self.voters() == [self.shared.member_id].into();
+        let trusts_journal = self.shared.journal.is_some() && !self.is_disputed();
+        let is_alone = trusts_journal || self.voters() == [self.shared.member_id].into();
         let has_partner = !is_alone && self.connected_voters().iter().any(|id| self.may_report(*id));
         if let Step::Collecting { .. } = self.comparison.step {
             self.judge(router);
         } else if !self.shared.is_ready() {
-            // The quorum that we lack may depend on a member that is waiting for this comparison.
+            // The quorum that we lack may depend on a member that is waiting for this comparison. Counting
+            // the attempt as finished lets its repair go ahead.
             if !has_partner || self.shared.is_readable() {
                 self.shared.counters.comparisons.add(1);
             }
@@ -393,6 +394,7 @@ impl ApplyStage {
         }
     }
 
+    /// Works out our standing from the reports so far, updates the opponents, and concludes the comparison.
     fn judge(&mut self, router: &dyn Router) {
         let state = &mut self.comparison;
         let id = self.shared.member_id;
@@ -410,10 +412,12 @@ impl ApplyStage {
             standing => standing,
         };
         for (digest, report) in round.votes() {
-            match digest == own || report.is_outvoted {
-                true => state.opponents.remove(&MemberId(report.member_id)),
-                false => state.opponents.insert(MemberId(report.member_id)),
-            };
+            let voter = MemberId(report.member_id);
+            if digest == own || report.is_outvoted {
+                state.opponents.remove(&voter);
+            } else {
+                state.opponents.insert(voter);
+            }
         }
         if matches!(standing, Standing::Outvoted | Standing::Differs) {
             let parts = own.differences(round.votes().map(|(digest, _)| digest));
@@ -421,9 +425,10 @@ impl ApplyStage {
             router.log(line.with("parts", parts).with("index", round.index));
         }
         if standing == Standing::Outvoted {
-            if *state.suspect_since.get_or_insert(round.index) == round.index {
+            let first_lost_round = *state.suspect_since.get_or_insert(round.index);
+            if first_lost_round == round.index {
                 state.retry = RETRY_MIN;
-            } else if self.config.first_data_check().is_some() {
+            } else if self.are_data_checks_on() {
                 self.set_outvoted(true, router);
             }
         }
@@ -458,11 +463,10 @@ impl ApplyStage {
 
     fn schedule_comparison(&mut self, standing: Standing) {
         let connected = self.connected_voters();
-        let state = &mut self.comparison;
         let interval = self
-            .config
-            .first_data_check()
-            .map(|_| self.config.data_check_interval);
+            .are_data_checks_on()
+            .then_some(self.config.data_check_interval);
+        let state = &mut self.comparison;
         let pause = if standing == Standing::Agrees {
             state.retry = RETRY_MIN;
             state.suspect_since = None;
@@ -477,6 +481,10 @@ impl ApplyStage {
         state.step = Step::Idle {
             until: pause.map(|pause| self.now + pause),
         };
+    }
+
+    fn are_data_checks_on(&self) -> bool {
+        self.config.first_data_check().is_some()
     }
 
     fn accept_own_data(&mut self, router: &dyn Router) {

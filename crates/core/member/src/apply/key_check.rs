@@ -29,6 +29,7 @@ pub(super) struct KeyCheck {
 enum Step {
     #[default]
     Idle,
+    /// We are hashing our own keys, in the job with this ID.
     Hashing(u64),
     Asking {
         own: KeyValueHash,
@@ -104,11 +105,12 @@ impl ApplyStage {
         if answer.revision != revision_to_ask(own) || !missing.remove(&answer.from) {
             return;
         }
-        let comparable = answer.hash.filter(|theirs| {
-            theirs.compact_revision == own.compact_revision
-                && (answer.revision == own.revision || theirs.current_revision == own.revision)
-        });
-        hashes.extend(comparable.map(|theirs| (answer.from, theirs.hash)));
+        if let Some(theirs) = answer.hash {
+            let is_same_revision = answer.revision == own.revision || theirs.current_revision == own.revision;
+            if is_same_revision && theirs.compact_revision == own.compact_revision {
+                hashes.insert(answer.from, theirs.hash);
+            }
+        }
         if !missing.is_empty() {
             return;
         }

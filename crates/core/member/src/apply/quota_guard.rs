@@ -15,7 +15,7 @@ use crate::message::FrontendEvent;
 use crate::policy::history_size::{HistorySize, Sample};
 use crate::router::Router;
 
-/// We measure this often while as many bytes are written as the quota has, so that no client can outrun us.
+/// We measure whenever this fraction of the quota has been written, so that no client can outrun us.
 const CHECKS_PER_QUOTA: u64 = 500;
 /// Space is freed without any write, so we also measure after this time.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
@@ -61,7 +61,7 @@ impl ApplyStage {
         self.quota_guard.check_at = self.now + CHECK_EVERY;
         self.quota_guard.check_at_written = written + quota.unwrap_or(u64::MAX) / CHECKS_PER_QUOTA;
         let measured = quota.and_then(|quota| self.measure(quota));
-        let Some(fullness) = measured.filter(|_| guarded.is_some()) else {
+        let (Some(fullness), Some(_)) = (measured, guarded) else {
             return self.shared.limits.set_fullness(None);
         };
         // A compaction can't free the pages that a reader holds, but a write can't use them either.
@@ -78,7 +78,7 @@ impl ApplyStage {
         if used >= EVICT_FROM_PERCENT * percent && held >= EVICT_HELD_PERCENT * percent {
             self.replies.push_all(&FrontendEvent::PagesNeeded);
         }
-        self.quota_guard.unheeded = Some(fullness).filter(|_| !is_compacting);
+        self.quota_guard.unheeded = (!is_compacting).then_some(fullness);
     }
 
     /// Starts a repacking or a compaction if one is due. Unlike a check, this mustn't happen in the middle of other work.
@@ -121,14 +121,17 @@ impl ApplyStage {
         };
         let guard = &mut self.quota_guard;
         // Until a compaction shows otherwise, we take all of a file but its current keys for history.
-        let history = (guard.history).get_or_insert_with(|| HistorySize::new(now, used.saturating_sub(live)));
+        let history = guard
+            .history
+            .get_or_insert_with(|| HistorySize::new(now, used.saturating_sub(live)));
         history.record(now, quota);
         // While a compaction runs, we don't know how much of the history is left.
         if !is_compacting {
             history.compacted(store.compact_revision());
-            let rows = live + history.bytes();
-            let live_share = live as f64 / rows.max(1) as f64;
-            guard.overhead_bytes = (used.saturating_sub(rows) as f64 * live_share) as u64;
+            // The overhead is spread over all rows, and only the share of the current keys would survive a compaction.
+            let row_bytes = live + history.bytes();
+            let live_share = live as f64 / row_bytes.max(1) as f64;
+            guard.overhead_bytes = (used.saturating_sub(row_bytes) as f64 * live_share) as u64;
         }
         let needed = live + guard.overhead_bytes;
         Some(Fullness { quota, used, needed })

@@ -39,7 +39,8 @@ pub(super) struct Scrubbing {
     /// When the running step began.
     stepping_since: Option<Instant>,
     scrub_began: Instant,
-    may_protect: bool,
+    /// Whether the next step begins to add checksums, in place of any paused pass.
+    wants_protect: bool,
     has_reported_damage: bool,
 }
 
@@ -50,7 +51,7 @@ impl Scrubbing {
             step_at: config.first_data_check().map(|after| now + after),
             stepping_since: None,
             scrub_began: now,
-            may_protect: false,
+            wants_protect: false,
             has_reported_damage: false,
         }
     }
@@ -66,7 +67,7 @@ impl Scrubbing {
     /// Lets the data file get its checksums, now that we have no reason to doubt its content.
     pub(super) fn add_checksums(&mut self, now: Instant) {
         if !matches!(self.paused.as_deref(), Some(Pass::Protect(_))) {
-            self.may_protect = true;
+            self.wants_protect = true;
             self.step_at = Some(now);
         }
     }
@@ -117,8 +118,10 @@ impl ApplyStage {
         if db.damage().is_some() {
             return;
         }
+        if std::mem::take(&mut state.wants_protect) {
+            state.paused = Some(Box::new(Pass::Protect(Protect::new(db))));
+        }
         let mut pass = match state.paused.take() {
-            _ if std::mem::take(&mut state.may_protect) => Box::new(Pass::Protect(Protect::new(db))),
             Some(pass) => pass,
             None => {
                 state.scrub_began = self.now;
@@ -168,6 +171,7 @@ impl ApplyStage {
             (Ok(true), Pass::Scrub(_)) => {
                 counters.scrubs.add(1);
                 let next = self.now.max(self.scrubbing.scrub_began + interval);
+                // Keep the earlier time if `add_checksums` has set one during this step.
                 self.scrubbing.step_at.get_or_insert(next);
                 return Ok(());
             }
@@ -175,7 +179,7 @@ impl ApplyStage {
                 router.log(LogLine::info("added checksums to the data file"));
                 self.release_old_pages(router);
                 // If the file was confirmed during this step, it takes another one to record that.
-                if !self.scrubbing.may_protect {
+                if !self.scrubbing.wants_protect {
                     self.scrubbing = Scrubbing::new(&self.config, self.now);
                 }
                 return Ok(());
@@ -183,7 +187,7 @@ impl ApplyStage {
         };
         // A pass that is already adding checksums needn't start over.
         if matches!(*pass, Pass::Protect(_)) {
-            self.scrubbing.may_protect = false;
+            self.scrubbing.wants_protect = false;
         }
         self.scrubbing.paused = Some(pass);
         self.scrubbing.step_at = Some(self.now + pause.max(took * PAUSE_FACTOR));

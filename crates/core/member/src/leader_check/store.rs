@@ -34,13 +34,19 @@ pub(crate) fn contradicts(file: &Snapshot, index: LogIndex, own: &View) -> Resul
     let mut cursor = file.cursor(schema::KEY.as_bytes(), Wait::Block)?;
     let last = cursor.last()?.map(|(row, _)| RevKey::decode(&row)).transpose()?;
     let compactions = schema::compactions(file)?;
-    let revision = last
-        .map(|row| row.rev.main)
-        .max(compactions.scheduled)
-        .max(compactions.finished);
-    if revision < Some(own.revision) {
+    let their_revisions = [
+        last.map(|row| row.rev.main),
+        compactions.scheduled,
+        compactions.finished,
+    ];
+    let reaches_our_revision = their_revisions
+        .into_iter()
+        .flatten()
+        .any(|revision| revision >= own.revision);
+    if !reaches_our_revision {
         return Ok(true);
-    } else if own.keys() == 0 && own.db.damage().is_some() {
+    }
+    if own.keys() == 0 && own.db.damage().is_some() {
         return Ok(false); // The member has started without its keys.
     }
 

@@ -62,11 +62,8 @@ impl HistorySize {
     /// The oldest revision at which a compaction would free half of the history. `None` if there is next to none.
     pub(crate) fn middle(&self) -> Option<Revision> {
         let mut later = self.samples.iter().skip(1);
-        Some(
-            later
-                .find(|sample| 2 * self.freed_at(sample) >= self.bytes())?
-                .revision,
-        )
+        let middle = later.find(|sample| 2 * self.freed_at(sample) >= self.bytes())?;
+        Some(middle.revision)
     }
 
     fn freed_at(&self, sample: &Sample) -> u64 {

@@ -31,6 +31,7 @@ impl ElectionClock {
     /// Returns whether a tick counts. `sync_ticks` is the number of ticks during the current WAL sync, including this one.
     /// Ticks count again once it exceeds `patience`.
     pub(super) fn tick(&mut self, sync_ticks: u64, patience: u64) -> bool {
+        // The first tick of a sync counts, like the one that can wait for etcd's loop.
         if (2..=patience).contains(&sync_ticks) {
             self.skipped = self.skipped.saturating_add(1);
             return false;

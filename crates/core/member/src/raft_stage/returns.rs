@@ -40,10 +40,14 @@ impl Returns {
 
     /// Notes a message before raft sees it. If it has proposals that raft will drop, the result is their return.
     pub(super) fn receive(&mut self, message: &Message, raft: &Raft, now: Instant) -> Option<Message> {
-        if message.kind != MessageKind::Propose || message.term == Term::ZERO {
+        let is_bound_proposal = message.kind == MessageKind::Propose && message.term != Term::ZERO;
+        if !is_bound_proposal {
             return None;
         }
-        let ids = (message.entries.iter()).filter_map(|entry| state_machine::request_id(&entry.data));
+        let ids = message
+            .entries
+            .iter()
+            .filter_map(|entry| state_machine::request_id(&entry.data));
         if message.term != raft.term() || raft.soft_state().role != Role::Leader {
             return Some(raft_extensions::return_of(ids, raft.id(), message.from));
         }

@@ -40,9 +40,11 @@ pub(super) struct Silence {
     /// When we last heard the leader of a term.
     heard: Option<(Term, Instant)>,
     ticked: Option<Instant>,
-    learned_at: Option<Instant>,
+    /// When we will have listened for long enough to suspect a leader.
+    learning_ends: Option<Instant>,
     /// The longest pause in the current period of our memory, and in the previous one.
-    longest: [Duration; 2],
+    longest: Duration,
+    longest_before: Duration,
     period_ends: Instant,
 }
 
@@ -57,8 +59,9 @@ impl Silence {
             last_message: None,
             heard: None,
             ticked: None,
-            learned_at: None,
-            longest: [Duration::ZERO; 2],
+            learning_ends: None,
+            longest: Duration::ZERO,
+            longest_before: Duration::ZERO,
             period_ends: Instant::default(),
         }
     }
@@ -95,7 +98,7 @@ impl Silence {
 
     /// Notes a message from the leader of `term`.
     pub(super) fn hear(&mut self, term: Term, now: Instant) {
-        self.learned_at
+        self.learning_ends
             .get_or_insert(now + self.election_timeout * LEARNING_TIMEOUTS);
         if let Some((heard_term, before)) = self.heard.replace((term, now))
             && heard_term == term
@@ -107,7 +110,7 @@ impl Silence {
     /// Returns how long the leader of `term` has been silent, if that has just become suspicious.
     pub(super) fn tick(&mut self, term: Term, now: Instant) -> Option<Duration> {
         if now >= self.period_ends {
-            self.longest = [Duration::ZERO, self.longest[0]];
+            self.longest_before = std::mem::take(&mut self.longest);
             self.period_ends = now + self.election_timeout * MEMORY_TIMEOUTS;
         }
         // If our own ticks are late, the leader's messages may be waiting for us, and its machine may be as busy as ours.
@@ -118,10 +121,11 @@ impl Silence {
         if !is_watching {
             return None;
         }
-        let usual = self.longest[0]
-            .max(self.longest[1])
+        let usual = self
+            .longest
+            .max(self.longest_before)
             .max(self.election_timeout / USUAL_PAUSE_DIVISOR);
-        let is_suspicious = now >= self.learned_at? && now - heard >= usual * MARGIN;
+        let is_suspicious = now >= self.learning_ends? && now - heard >= usual * MARGIN;
         if !is_suspicious {
             return None;
         }
@@ -132,7 +136,7 @@ impl Silence {
     }
 
     fn remember(&mut self, pause: Duration) {
-        self.longest[0] = self.longest[0].max(pause);
+        self.longest = self.longest.max(pause);
     }
 }
 

@@ -95,11 +95,13 @@ impl Uncommitted {
                 self.proposals.remove(&id);
             }
         }
-        let Some(last) = (output.committed.last()).filter(|last| last.term > self.committed_term) else {
-            return Vec::new();
-        };
-        self.committed_term = last.term;
-        self.extract_lost()
+        match output.committed.last() {
+            Some(last) if last.term > self.committed_term => {
+                self.committed_term = last.term;
+                self.extract_lost()
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Removes the lost proposals, except those that may yet be returned.

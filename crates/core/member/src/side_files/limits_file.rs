@@ -42,11 +42,13 @@ pub(crate) fn load(disk: &dyn Disk, config: &Config, shared: &Shared) -> Result<
     let Some(path) = &config.limits_file else {
         return Ok(());
     };
-    let rules = parse(&read(disk, path)).or_else(|problem| {
-        parse(&read(disk, &copy_path(config)))
-            .map_err(|_| Error::Refused(format!("cannot use --limits-file {}: {problem}", path.display())))
-    });
-    shared.limits.set_rules(rules?);
+    let rules = match parse(&read(disk, path)) {
+        Ok(rules) => rules,
+        // Fall back to our copy. If that fails too, report what is wrong with the operator's file.
+        Err(problem) => parse(&read(disk, &copy_path(config)))
+            .map_err(|_| Error::Refused(format!("cannot use --limits-file {}: {problem}", path.display())))?,
+    };
+    shared.limits.set_rules(rules);
     Ok(())
 }
 
@@ -88,6 +90,7 @@ impl LimitsFile {
         shared.limits_report.store(Arc::new(report));
     }
 
+    /// Puts the content in `self.judged` in force and keeps a copy of it, if it is valid.
     fn adopt(&self, disk: &dyn Disk, config: &Config, shared: &Shared, log: &dyn Log) -> Result<(), String> {
         let found = self.judged.as_ref().expect("the file has been read");
         let rules = parse(found)?;

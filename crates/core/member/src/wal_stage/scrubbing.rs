@@ -57,13 +57,17 @@ impl WalStage {
     pub(super) fn step_scrubbing(&mut self, now: Instant, router: &dyn Router) {
         let state = &mut self.scrubbing;
         let counters = &self.shared.counters;
+        // If the WAL is suspected of damage, the next scrub doesn't wait for the interval.
         if let (Step::Begin, Some(at)) = (&state.step, &mut state.step_at)
             && self.shared.wal_is_suspect.swap(false, Ordering::SeqCst)
         {
             *at = state.rests_until;
         }
         let is_due = state.step_at.is_some_and(|at| at <= now) && self.stopping.is_none();
-        let Some(wal) = self.wal.as_mut().filter(|_| is_due) else {
+        if !is_due {
+            return;
+        }
+        let Some(wal) = self.wal.as_mut() else {
             return;
         };
         state.step_at = Some(now + STEP_PAUSE);
@@ -75,6 +79,7 @@ impl WalStage {
             Step::Begin => wal.scrub().map(Box::new),
             Step::Continue(scrub) => Ok(scrub),
             Step::Discard(path) => match wal.discard(&path) {
+                // A restart would still need the segment, until there is a snapshot at `index`.
                 Ok(Some(index)) => {
                     state.step = Step::Discard(path);
                     return router.to_apply(ToApply::WantSnapshot(index));

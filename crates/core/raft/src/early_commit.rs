@@ -29,6 +29,7 @@ impl Raft {
         self.is_disk_slow = is_slow;
     }
 
+    /// Times how long each member takes to reach what was the end of the log, and starts over once it has.
     pub(crate) fn tick_lags(&mut self) {
         for Progress { lag, matched, .. } in &mut self.peers {
             lag.ticks = lag.ticks.saturating_add(1);
@@ -47,7 +48,8 @@ impl Raft {
     /// Whether a follower has lately stored this leader's entries within about a third of the election timeout.
     pub fn keeps_up(&self, id: MemberId) -> bool {
         let ticks_max = self.config.election_ticks.div_ceil(3);
-        (self.peer(id)).is_some_and(|peer| peer.lag.ticks.max(peer.lag.previous_ticks) <= ticks_max)
+        self.peer(id)
+            .is_some_and(|peer| peer.lag.ticks.max(peer.lag.previous_ticks) <= ticks_max)
     }
 
     /// Tells the followers that can use it how far this leader has synced.
@@ -55,12 +57,15 @@ impl Raft {
         let durable = self.log.durable();
         let commit = self.log.commit();
         let own = self.config.id;
-        // No announcement may still matter once the membership has changed. And reads wait until it is committed, which
-        // has to happen soon even if the follower that received it dies.
+        // No membership change may be pending, because an announcement must not outlive its quorum. And every voter must be
+        // prompt: reads wait until the announced entry is committed, even if the follower that was told of it dies.
         let is_allowed = self.is_announcing
             && durable > commit
             && self.pending_conf_index <= self.log.applied()
-            && (self.peers.iter()).all(|peer| peer.learner || peer.id == own || self.is_prompt(peer));
+            && self
+                .peers
+                .iter()
+                .all(|peer| peer.learner || peer.id == own || self.is_prompt(peer));
         if !is_allowed {
             return;
         }

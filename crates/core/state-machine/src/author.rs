@@ -71,11 +71,18 @@ impl<'a> Stamp<'a> {
     }
 
     fn content_len(&self) -> usize {
-        let address = (self.address).map(|address| if address.to_canonical().is_ipv4() { 4 } else { 16 });
-        let certificate = Some(self.short_certificate().len()).filter(|len| *len > 0);
+        let address_len = match self.address.map(|address| address.to_canonical()) {
+            Some(IpAddr::V4(_)) => message_len(ADDRESS, 4),
+            Some(IpAddr::V6(_)) => message_len(ADDRESS, 16),
+            None => 0,
+        };
+        let certificate_len = match self.short_certificate().len() {
+            0 => 0,
+            len => message_len(CERTIFICATE, len),
+        };
         number_len(UNIX_MS, self.unix_ms)
-            + address.map_or(0, |len| message_len(ADDRESS, len))
-            + certificate.map_or(0, |len| message_len(CERTIFICATE, len))
+            + address_len
+            + certificate_len
             + number_len(IS_INTERNAL, self.is_internal.into())
     }
 
@@ -186,8 +193,10 @@ impl<'a> Proposal<'a> {
 
     /// Why the entry changes keys, if it does.
     pub fn cause(&self) -> Cause {
+        if self.field != LEASE_REVOKE {
+            return Cause::Request;
+        }
         match self.stamp {
-            _ if self.field != LEASE_REVOKE => Cause::Request,
             Some(stamp) if stamp.is_internal => Cause::LeaseExpired,
             None if matches!(self.user, b"" | b"root") => Cause::LeaseEnded,
             _ => Cause::LeaseRevoked,

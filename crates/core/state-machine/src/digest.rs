@@ -77,6 +77,7 @@ impl Digester {
     }
 }
 
+/// Whether a client can still read a row: it is either newer than the last compaction, or was current at that revision.
 fn is_readable(view: &View, at: RevKey, value: &[u8]) -> bool {
     let was_current = |record: Record<'_>| {
         let info = view.reader().info(record.key, view.compact_revision);

@@ -57,13 +57,14 @@ impl TokenFile {
         let mut token = Vec::new();
         let _ =
             File::open(&self.path).and_then(|file| file.take(VALUE_BYTES_MAX + 1).read_to_end(&mut token));
-        match token.len() as u64 > VALUE_BYTES_MAX || self.is_for_header && has_control(&token) {
-            true => Err(io::Error::other(format!(
+        let is_too_long = token.len() as u64 > VALUE_BYTES_MAX;
+        if is_too_long || (self.is_for_header && has_control(&token)) {
+            return Err(io::Error::other(format!(
                 "{} has a malformed token; make sure that it contains nothing else, not even a line break",
                 self.path
-            ))),
-            false => Ok(()),
+            )));
         }
+        Ok(())
     }
 }
 

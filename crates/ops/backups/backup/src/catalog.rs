@@ -114,7 +114,10 @@ impl Catalog {
     /// in the same folder as the good ones. A backup that is dated in the future has no known place in that order.
     pub(crate) fn before_resets(&self) -> impl Iterator<Item = BackupId> {
         let time_max = crate::now() + FUTURE_SECONDS_MAX;
-        let ids = (self.complete().map(|(entry, _)| entry.id)).filter(move |id| id.time <= time_max);
+        let ids = self
+            .complete()
+            .map(|(entry, _)| entry.id)
+            .filter(move |id| id.time <= time_max);
         let ids = Vec::from_iter(ids);
         ids.clone()
             .into_iter()
@@ -193,7 +196,7 @@ impl Catalog {
             is_verified: manifest.comparison.verified,
         };
         let candidates: Vec<Candidate> = self.complete().map(candidate).collect();
-        let mut reasons = policy.reasons(&candidates, now).into_iter();
+        let mut policy_reasons = policy.reasons(&candidates, now).into_iter();
         let before_resets: Vec<BackupId> = self.before_resets().collect();
         let log_base = self
             .retention_start(policy, now)
@@ -203,12 +206,18 @@ impl Catalog {
                 .iter()
                 .any(|other| other.is_verified && other.time > time)
         };
-        let reasons = self.entries.iter().map(|entry| match &entry.state {
+        let reasons_by_entry = self.entries.iter().map(|entry| match &entry.state {
             State::Complete(manifest) => {
-                let mut reasons = reasons.next().expect("each complete backup is a candidate");
-                reasons.extend(before_resets.contains(&entry.id).then_some("before-reset"));
+                let mut reasons = policy_reasons
+                    .next()
+                    .expect("each complete backup is a candidate");
+                if before_resets.contains(&entry.id) {
+                    reasons.push("before-reset");
+                }
                 let is_base = manifest.point.is_some() && log_base.is_some_and(|base| base.id == entry.id);
-                reasons.extend((is_base && reasons.is_empty()).then_some("log-base"));
+                if is_base && reasons.is_empty() {
+                    reasons.push("log-base");
+                }
                 reasons
             }
             State::Unfinished
@@ -221,7 +230,7 @@ impl Catalog {
             // it might only look damaged because it has a newer format.
             State::Damaged(_) => vec!["damaged"],
         });
-        self.entries.iter().zip(reasons).collect()
+        self.entries.iter().zip(reasons_by_entry).collect()
     }
 }
 

@@ -92,9 +92,12 @@ impl<R: Read> Read for Encrypting<R> {
         while self.output.0.borrow().is_empty()
             && let Some(writer) = &mut self.writer
         {
-            match writer.write(self.plain.fill_buf()?)? {
-                0 => drop(self.writer.take().map(StreamWriter::finish).transpose()?),
-                bytes => self.plain.consume(bytes),
+            let bytes = writer.write(self.plain.fill_buf()?)?;
+            if bytes > 0 {
+                self.plain.consume(bytes);
+            } else if let Some(writer) = self.writer.take() {
+                // The input has ended, so write the last chunk.
+                writer.finish()?;
             }
         }
         self.output.0.borrow_mut().read(buffer)

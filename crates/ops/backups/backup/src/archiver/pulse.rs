@@ -53,7 +53,10 @@ impl Pulse {
     pub(super) fn observe(&mut self, seen: &Observation, now: Instant) -> Option<Instant> {
         let was_paused = now.saturating_since(self.ticked_at) > TICK_MAX;
         self.ticked_at = now;
-        let since = self.connected_since.filter(|_| !was_paused).unwrap_or(now);
+        let since = match self.connected_since {
+            Some(since) if !was_paused => since,
+            _ => now,
+        };
         self.connected_since = (seen.is_connected() && !seen.is_stopped).then_some(since);
         self.connected_since
     }
@@ -77,7 +80,9 @@ impl Pulse {
     ) {
         match result {
             Ok(Outcome::LastHeartbeat(found)) => {
-                self.has_target_changed |= found < self.last || self.failure == Some("unmarked");
+                // `None` sorts first, so this includes a target that has lost all its heartbeats.
+                let has_gone_back = found < self.last;
+                self.has_target_changed |= has_gone_back || self.failure == Some("unmarked");
                 let has_other_writer = self.last.is_some() && found > self.last;
                 self.last = found;
                 if self.uploaded.is_some() || (!has_other_writer && self.connected_since.is_some()) {
@@ -88,7 +93,10 @@ impl Pulse {
             }
             Ok(Outcome::HeartbeatStored(beat)) => {
                 self.last = Some(beat);
-                self.uploaded = self.uploaded.filter(|end| Some(*end) != self.announcing);
+                // An upload that has finished in the meantime needs another heartbeat.
+                if self.uploaded == self.announcing {
+                    self.uploaded = None;
+                }
             }
             Ok(_) => unreachable!("the outcome belongs to an action of this lane"),
             Err(error) => {
@@ -142,7 +150,11 @@ impl Pulse {
     /// cut off needs up to two election timeouts to notice, so it can't vouch for that last stretch.
     fn idle(&self, cx: &Context<'_>) -> Option<Point> {
         let seen = cx.seen;
-        let doubt = 2 * seen.election_timeout * u32::from(seen.has_peers);
+        let doubt = if seen.has_peers {
+            2 * seen.election_timeout
+        } else {
+            Duration::ZERO
+        };
         let is_current = seen.applied >= seen.committed.max(seen.durable);
         (is_current && cx.has_waited(self.connected_since?, doubt)).then(|| Point {
             index: seen.applied,

@@ -37,6 +37,7 @@ struct Start<'a> {
 }
 
 impl Start<'_> {
+    /// With `--auto-cluster`, refuses to overlook data that this member may have written under its earlier name.
     fn check_in_mode(&self, mode: &AutoCluster) -> Result<(), String> {
         for dir in self.other_default_dirs() {
             // Other members of the list, or former ones, may run in the same working directory.
@@ -49,6 +50,8 @@ impl Start<'_> {
         Ok(())
     }
 
+    /// Without `--auto-cluster`, refuses to drop the settings that the mode derived, or to start an empty cluster in
+    /// place of a member that ran in the mode.
     fn check_outside_mode(&self) -> Result<(), String> {
         let given = self.given;
         let own = self.data_dir();
@@ -64,6 +67,7 @@ impl Start<'_> {
                  to leave that mode, add{missing}"
             ));
         }
+        // A member that joins an existing cluster can't start an empty one by accident.
         if is_set(given, "join") || text(given, "initial-cluster-state") == "existing" {
             return Ok(());
         }

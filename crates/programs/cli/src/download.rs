@@ -24,7 +24,7 @@ pub(crate) async fn request(client: &Client) -> Result<client::Stream, Failure> 
 pub(crate) async fn fetch(
     client: &Client,
     file: &mut File,
-    of_file: impl Fn(std::io::Error) -> Failure,
+    write_failure: impl Fn(std::io::Error) -> Failure,
 ) -> Result<(u64, String), Failure> {
     // The stream ends with a 32-byte hash of everything before it. We hold the latest 32 bytes back in `tail`, so that
     // this hash isn't fed into our own `digest`.
@@ -36,7 +36,7 @@ pub(crate) async fn fetch(
     let mut progress = Progress::of_bytes("saving", 0);
     while let Some(answer) = stream.next().await? {
         let chunk: pb::SnapshotResponse = decode(&answer)?;
-        file.write_all(&chunk.blob).map_err(&of_file)?;
+        file.write_all(&chunk.blob).map_err(&write_failure)?;
         tail.extend_from_slice(&chunk.blob);
         let content_bytes = tail.len().saturating_sub(DIGEST_BYTES as usize);
         digest.update(tail.drain(..content_bytes).as_slice());
@@ -49,6 +49,7 @@ pub(crate) async fn fetch(
         progress.add(length);
     }
     drop(progress);
+    // A data file consists of whole sectors, so the remainder must be the hash.
     if size % SECTOR_BYTES != DIGEST_BYTES {
         return Err(Failure::new(
             EXIT_INTERRUPTED,

@@ -83,6 +83,7 @@ impl Output {
         };
         let failed = |error| Failure::of_file(&destination, &error);
         std::fs::rename(&self.path, &destination).map_err(failed)?;
+        // The temporary file is gone, so `drop` has nothing to remove.
         self.destination = None;
         sync_name(&destination).map_err(failed)
     }
@@ -129,6 +130,7 @@ pub(crate) fn file_to_replace(given: &Path) -> Option<PathBuf> {
         is_stream |= disk::parent(&resolved)
             .canonicalize()
             .is_ok_and(|dir| dir.starts_with("/proc"));
+        // A relative target starts from the link's directory, and an absolute target replaces the whole path.
         resolved.set_file_name("");
         resolved.push(target);
     }

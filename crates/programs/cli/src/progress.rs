@@ -62,6 +62,7 @@ impl Progress {
     pub(crate) fn set(&mut self, done: u64, total: u64) {
         self.set_total(total);
         self.0.set_position(done);
+        // This shows the line if it is due.
         self.add(0);
     }
 

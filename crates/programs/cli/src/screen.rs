@@ -124,10 +124,12 @@ pub(crate) fn write_safely(
 pub(crate) fn write_out(write: impl FnOnce(&mut dyn Write) -> io::Result<()>) {
     progress::clear();
     let mut stdout = io::stdout().lock();
-    let written = match is_exact() {
-        _ if IS_TAKEN.load(Ordering::Relaxed) => write_safely(&mut io::stderr(), write),
-        true => write(&mut stdout),
-        false => write_safely(&mut stdout, write),
+    let written = if IS_TAKEN.load(Ordering::Relaxed) {
+        write_safely(&mut io::stderr(), write)
+    } else if is_exact() {
+        write(&mut stdout)
+    } else {
+        write_safely(&mut stdout, write)
     };
     match written.and_then(|()| stdout.flush()) {
         Ok(()) => {}

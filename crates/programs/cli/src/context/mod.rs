@@ -195,11 +195,11 @@ fn secure_only(endpoints: Vec<String>) -> Vec<String> {
 /// The user or token from `--user`, `--password` and `--auth-jwt-token`.
 fn identity(parsed: &Parsed) -> Result<Option<Identity>, Failure> {
     // A password from the environment belongs to the user from the environment. etcdctl never gets here with two users.
-    let is_of_another = parsed.is_on_command_line("user")
+    let is_password_of_other_user = parsed.is_on_command_line("user")
         && !parsed.is_on_command_line("password")
         && std::env::var("ETCDCTL_USER").is_ok_and(|user| !user.is_empty() && user != parsed.text("user"));
     match (parsed.text("user"), parsed.text("auth-jwt-token")) {
-        (user, "") if is_of_another => password::identity(user, "", "Password: "),
+        (user, "") if is_password_of_other_user => password::identity(user, "", "Password: "),
         (user, "") => password::identity(user, parsed.text("password"), "Password: "),
         (_, token) => Ok(Some(Identity::Token(token.to_string()))),
     }
@@ -233,9 +233,10 @@ impl Context {
     pub(crate) fn place(&self) -> String {
         let first = self.endpoints.first().map(|url| config::without_credentials(url));
         let first = first.unwrap_or_default();
-        self.name
-            .as_ref()
-            .map_or(first.clone(), |name| format!("{name} ({first})"))
+        match &self.name {
+            Some(name) => format!("{name} ({first})"),
+            None => first,
+        }
     }
 
     /// Calls one of Mainstay's own methods at one endpoint, which works without a leader. Returns `None` if the endpoint
@@ -260,7 +261,8 @@ impl Context {
             let _ = stream.send(&()).and_then(|()| stream.finish());
             Ok(stream.next().await?)
         };
-        serde_json::from_slice(&within(self.timeout(), call).await.ok()??).ok()
+        let first_message = within(self.timeout(), call).await.ok().flatten()?;
+        serde_json::from_slice(&first_message).ok()
     }
 
     /// This context with only the endpoint that `client` is connected to. A command that connects several times needs
@@ -350,6 +352,7 @@ impl Context {
         endpoints
     }
 
+    /// Connects to any of `endpoints` regardless of its fitness, and keeps trying until `--command-timeout`.
     pub(crate) async fn connect_to(&self, endpoints: Vec<String>) -> Result<Client, Failure> {
         let config = self.config(endpoints);
         let span = self.timeout();
@@ -473,6 +476,7 @@ pub(crate) fn no_response(authority: &str, span: Duration) -> Failure {
     ))
 }
 
+/// Runs `future`, but fails with "context deadline exceeded" if it takes longer than `span`.
 pub(crate) async fn within<T>(
     span: Duration,
     future: impl Future<Output = Result<T, Failure>>,

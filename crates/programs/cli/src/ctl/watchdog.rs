@@ -10,6 +10,17 @@
 //! The command stays in that group, so it keeps the terminal and gets Ctrl-C.
 //!
 //! The watchdog exits when it has no children left, which proves to the supervisor that all of the command has ended.
+//!
+//! The socket carries these messages in this order, with big-endian numbers and times in milliseconds:
+//!
+//! ```text
+//! to the watchdog    u32    the length of the command
+//!                    bytes  the command and its arguments, separated by NUL
+//!                    u64    the margin: how long before the lock's end the command gets SIGTERM
+//!                    u64    the lock's remaining time or `DISMISSED`, repeatedly
+//! to the supervisor  u8     `STARTED`
+//!                    i32    the command's raw exit status
+//! ```
 
 use std::io;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -37,7 +48,9 @@ pub const LAUNCH: &str = "run-supervised";
 pub(super) const STILL_RUNNING: &str =
     "Warning: the command is still running, probably because it belongs to another user.";
 
-/// Each message to the watchdog is the lock's remaining time in milliseconds, or this value to make it exit.
+/// Tells the supervisor that the command's process exists.
+const STARTED: u8 = 0;
+/// Sent in place of the lock's remaining time, to make the watchdog exit.
 const DISMISSED: u64 = u64::MAX;
 /// How long before the lock's end we send SIGKILL, since finding and killing processes takes time too.
 const KILL_AHEAD: Duration = Duration::from_millis(100);
@@ -83,6 +96,7 @@ impl Watchdog {
                 accepted = listener.accept() => accepted?,
                 _ = reaper.status() => return Err(io::Error::other("the watchdog for the command has failed to start")),
             };
+            // Any process can connect to an abstract socket, so make sure that this is our watchdog.
             if socket.peer_cred()?.pid() == Some(Pid::as_raw(Some(pid))) {
                 break socket;
             }
@@ -226,7 +240,7 @@ async fn keep_watch(name: &str) -> io::Result<()> {
     setsid()?;
     let mut ended = tokio::spawn(async move {
         // A write only fails if the supervisor has died, which the loop below deals with.
-        let _ = reports.write_u8(0).await;
+        let _ = reports.write_u8(STARTED).await;
         if let Some(status) = reaper.status().await {
             let _ = reports.write_i32(status.into_raw()).await;
         }
@@ -247,7 +261,8 @@ async fn keep_watch(name: &str) -> io::Result<()> {
     let left = end.saturating_duration_since(Instant::now() + KILL_AHEAD);
     let has_stopped = stop_descendants(left.min(grace_max)).await;
     // A supervisor that is still alive gives this warning itself.
-    if !has_stopped && grace_max == ORPHAN_GRACE {
+    let is_orphaned = grace_max == ORPHAN_GRACE;
+    if !has_stopped && is_orphaned {
         note!("{STILL_RUNNING}");
     }
     Ok(())
@@ -283,7 +298,8 @@ fn exec(parent: &str, program: &str, args: &[String]) -> io::Error {
     let Some(watchdog) = getppid().filter(|pid| pid.as_raw_nonzero().to_string() == parent) else {
         return io::Error::other("its watchdog has ended");
     };
-    // Until the watchdog has left our process group, one signal could kill both it and the supervisor.
+    // Until the watchdog has left our process group, one signal could kill both it and the supervisor. We can tell
+    // that it has left when a group with its process ID exists.
     while test_kill_process_group(watchdog) == Err(Errno::SRCH) {
         std::thread::sleep(Duration::from_millis(1));
     }

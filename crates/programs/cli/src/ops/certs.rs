@@ -23,26 +23,26 @@ const MEMBER_FOLDER: &str = "/etc/etcd";
 
 /// The command's definition.
 pub(crate) fn command() -> Command {
-    let list = |name: &'static str, value, help| {
+    let repeatable = |name: &'static str, value, help| {
         Arg::new(name)
             .long(name)
             .value_name(value)
             .help(help)
             .action(ArgAction::Append)
     };
-    let member = list(
+    let member = repeatable(
         "member",
         "NAME=HOSTS",
         "A member and its IP addresses or host names, such as m1=10.0.0.1,m1.example.com. Repeat the flag for each \
          member. Without hosts, the name is the host name. localhost is always included",
     );
-    let client = list(
+    let client = repeatable(
         "client",
         "NAMES",
         "Clients, separated by commas. Each name is also the client's RBAC user",
     )
     .value_delimiter(',');
-    let anonymous = list(
+    let anonymous = repeatable(
         "anonymous-client",
         "NAMES",
         "Clients whose certificates name no user, which the JSON API and the gRPC proxy need when RBAC is on",
@@ -243,6 +243,7 @@ fn print_table(entries: &[Entry], now: i64) {
     };
     let head = ["name", "kind", "status", "expires", "days left", "hosts"];
     let table = table::aligned(&head, entries.iter().map(row).collect());
+    // The leading `None` is for the table's heading.
     let problems = std::iter::once(None).chain(entries.iter().map(|entry| entry.problem));
     for (line, problem) in table.lines().zip(problems) {
         let style = match problem {
@@ -269,7 +270,10 @@ fn print_settings(entries: &[Entry]) {
         say!("  ETCD_PEER_CERT_ALLOWED_CN={MEMBER_COMMON_NAME}");
     }
     let shown = |path: &Path| quote(&path.to_string_lossy());
-    for entry in entries.iter().filter(|entry| entry.kind >= Kind::Client) {
+    let clients = entries
+        .iter()
+        .filter(|entry| matches!(entry.kind, Kind::Client | Kind::AnonymousClient));
+    for entry in clients {
         say!("\nTo connect as the client {}:\n", entry.name);
         say!(
             "  export ETCDCTL_CACERT={}",

@@ -32,7 +32,7 @@ pub(crate) const USE: Command = command(
 pub(crate) const LIST: Command = command(&["context", "list"], "", "Lists the saved contexts");
 pub(crate) const DELETE: Command = command(&["context", "delete"], "<name>", "Deletes a context");
 
-const FILES: [&str; 3] = ["cacert", "cert", "key"];
+const CERTIFICATE_FLAGS: [&str; 3] = ["cacert", "cert", "key"];
 const SKIP_VERIFY: &str = "insecure-skip-tls-verify";
 /// The global flags that a context can hold.
 const SETTINGS: [&str; 6] = ["endpoints", "cacert", "cert", "key", "user", SKIP_VERIFY];
@@ -104,7 +104,8 @@ pub(super) fn replace_file(
     file.persist(&path).map(drop).map_err(|error| error.error)
 }
 
-/// Adds the settings of the chosen or current context to `parsed`, and returns the name of that context.
+/// Adds the settings of the chosen or current context to `parsed`, and returns the name of that context, unless
+/// `--endpoints` overrides its endpoints.
 pub(crate) fn apply(parsed: &mut Parsed) -> Result<Option<String>, Failure> {
     let is_chosen = parsed.given(CONTEXT.name);
     let has_variable = |flag| parsed.given(flag) && !parsed.is_on_command_line(flag);
@@ -141,12 +142,18 @@ pub(crate) fn apply(parsed: &mut Parsed) -> Result<Option<String>, Failure> {
             .any(|own| own == url || own.ends_with(&format!("://{url}")))
     };
     let is_elsewhere = parsed.given("endpoints") && !parsed.list("endpoints").iter().all(is_known);
+    // `replace` leaves the command line alone, and unsets a flag that the context lacks. That is how a chosen context
+    // hides the variables for the two extra flags, which we never store.
     for flag in SETTINGS.into_iter().chain(["discovery-srv", "auth-jwt-token"]) {
-        if is_chosen || !parsed.given(flag) && (!is_elsewhere || FILES.contains(&flag)) {
+        let is_safe = !is_elsewhere || CERTIFICATE_FLAGS.contains(&flag);
+        if is_chosen || (is_safe && !parsed.given(flag)) {
             parsed.replace(flag, settings.get(flag).cloned());
         }
     }
-    Ok(Some(name).filter(|_| !parsed.is_on_command_line("endpoints")))
+    if parsed.is_on_command_line("endpoints") {
+        return Ok(None);
+    }
+    Ok(Some(name))
 }
 
 pub(crate) fn run(parsed: &Parsed, command: &str) -> Result<(), Failure> {
@@ -200,9 +207,9 @@ pub(crate) fn run(parsed: &Parsed, command: &str) -> Result<(), Failure> {
 /// Copies the connection flags from the command line to a context. An empty value removes a setting.
 fn set(parsed: &Parsed, settings: &mut BTreeMap<String, String>) -> Result<(), Failure> {
     let is_typed = |flag: &str| parsed.is_on_command_line(flag);
-    let has_password = is_typed("user") && parsed.text("user").contains(':')
-        || is_typed("endpoints") && parsed.list("endpoints").concat().contains('@');
-    if has_password || is_typed("password") || is_typed("auth-jwt-token") {
+    let user_has_password = is_typed("user") && parsed.text("user").contains(':');
+    let url_has_password = is_typed("endpoints") && parsed.list("endpoints").concat().contains('@');
+    if user_has_password || url_has_password || is_typed("password") || is_typed("auth-jwt-token") {
         return Err(Failure::bad_args("a context doesn't store passwords or tokens").with_tip(
             "give only --user=NAME. Commands will then ask for the password, unless ETCDCTL_PASSWORD is set",
         ));
@@ -212,7 +219,7 @@ fn set(parsed: &Parsed, settings: &mut BTreeMap<String, String>) -> Result<(), F
             "endpoints" => parsed.list(flag).join(","),
             SKIP_VERIFY if parsed.is(flag) => "true".to_owned(),
             SKIP_VERIFY => String::new(),
-            _ if FILES.contains(&flag) && !parsed.text(flag).is_empty() => {
+            _ if CERTIFICATE_FLAGS.contains(&flag) && !parsed.text(flag).is_empty() => {
                 let file = parsed.text(flag);
                 let failure =
                     |error| Failure::of_file(Path::new(file), &error).wrapped(&format!("--{flag}: "), "");

@@ -30,6 +30,10 @@ use crate::terminal::{count, shown};
 
 const HEADER: &str = "# Exported by Mainstay. Keep the last line, which shows that the file is complete.";
 const TRAILER: &str = "# End of export.";
+/// What the lines of a block scalar begin with in an export.
+const BLOCK_INDENT: &str = "      ";
+/// The depth of an entry in YAML, below the document and its list of keys. Anything deeper must be a scalar.
+const ENTRY_DEPTH: usize = 2;
 
 /// A key and its value.
 pub(super) type Pair = (Vec<u8>, Vec<u8>);
@@ -61,6 +65,23 @@ struct Item {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+}
+
+impl Item {
+    /// Decodes the entry, and checks that its key begins with the file's prefix.
+    fn into_pair(self, prefix: &str) -> Result<Pair, String> {
+        let key = text_or_base64("key", self.key, self.key_base64)?;
+        if key.is_empty() {
+            return Err("the key is empty".to_owned());
+        } else if !key.starts_with(prefix.as_bytes()) {
+            return Err(format!(
+                "the key {} doesn't begin with the file's prefix, {}",
+                shown(&key),
+                shown(prefix.as_bytes())
+            ));
+        }
+        Ok((key, text_or_base64("value", self.value, self.value_base64)?))
+    }
 }
 
 /// The output of `get -w json`, which leaves out whatever is empty or zero.
@@ -127,27 +148,14 @@ impl Document {
         let Fields { prefix, keys } = fields.map_err(|error| {
             // serde quotes a value of the wrong type, which may be a secret.
             let text = error.to_string();
-            let expected = text
-                .rsplit_once(", expected ")
-                .filter(|_| text.starts_with("invalid type"));
-            expected.map_or(text.clone(), |(_, what)| format!("expected {what}"))
+            match text.rsplit_once(", expected ") {
+                Some((_, what)) if text.starts_with("invalid type") => format!("expected {what}"),
+                _ => text,
+            }
         })?;
         let pairs = keys.into_iter().zip(1..).map(|(item, number)| {
-            let pair = || {
-                let key = either("key", item.key, item.key_base64)?;
-                let prefix = prefix.as_deref().unwrap_or_default();
-                if key.is_empty() {
-                    return Err("the key is empty".to_owned());
-                } else if !key.starts_with(prefix.as_bytes()) {
-                    return Err(format!(
-                        "the key {} doesn't begin with the file's prefix, {}",
-                        shown(&key),
-                        shown(prefix.as_bytes())
-                    ));
-                }
-                Ok((key, either("value", item.value, item.value_base64)?))
-            };
-            pair().map_err(|problem| format!("entry {number}: {problem}"))
+            item.into_pair(prefix.as_deref().unwrap_or_default())
+                .map_err(|problem| format!("entry {number}: {problem}"))
         });
         let mut pairs: Vec<Pair> = pairs.collect::<Result<_, _>>()?;
         pairs.sort();
@@ -216,9 +224,9 @@ fn find_end(text: &str) -> Result<bool, String> {
         "value: |" | "value: |-" => true,
         _ if text.ends_with('\n') => false,
         "" | "value:" | "value_base64:" => true,
-        _ => last.starts_with("      "),
+        _ => last.starts_with(BLOCK_INDENT),
     };
-    match has(HEADER) || is_old_export && is_cut {
+    match has(HEADER) || (is_old_export && is_cut) {
         true => Err(format!(
             "the export was cut off, so copy or export it again. If you know that it is complete, add the line \"{TRAILER}\""
         )),
@@ -233,7 +241,7 @@ fn fields((key, value): &Pair) -> Map<String, Value> {
     fields
 }
 
-fn either(name: &str, text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, String> {
+fn text_or_base64(name: &str, text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(base64)) => {
@@ -270,12 +278,10 @@ fn block(text: &str) -> Option<String> {
     }
     let lines = body
         .split('\n')
-        .map(|line| format!("\n{}{line}", if line.is_empty() { "" } else { "      " }));
-    Some(format!(
-        "{}{}",
-        if body == text { "|-" } else { "|" },
-        lines.collect::<String>()
-    ))
+        .map(|line| format!("\n{}{line}", if line.is_empty() { "" } else { BLOCK_INDENT }));
+    // `|` keeps the block's final line break, and `|-` strips it.
+    let indicator = if text.ends_with('\n') { "|" } else { "|-" };
+    Some(format!("{indicator}{}", lines.collect::<String>()))
 }
 
 fn parse_yaml(text: &str) -> Result<Value, String> {
@@ -302,10 +308,12 @@ fn next(parser: &mut Events<'_>) -> Result<(Event, usize), String> {
     Ok((event, mark.line()))
 }
 
+/// Parses the scalar, list or mapping that begins with the event `first`.
 fn node((first, line): (Event, usize), parser: &mut Events<'_>, depth: usize) -> Result<Value, String> {
+    // The `None` in these patterns means that the node has no tag.
     let mut value = match first {
         Event::Scalar(text, _, _, None) => return Ok(text.into()),
-        _ if depth > 2 => {
+        _ if depth > ENTRY_DEPTH => {
             return Err(format!(
                 "line {line}: a value must be text, so put it in quotes or after a |"
             ));

@@ -137,10 +137,12 @@ struct Found {
     notes: Vec<String>,
     /// The remaining fields come from the member, if one has answered.
     cluster_id: Option<u64>,
+    /// The revision up to which the member has discarded its changes.
     compacted: Option<i64>,
     mask: Mask,
 }
 
+/// Asks a member first, and then searches the backups if they are needed. With `--cluster-id`, only the backups count.
 fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Failure> {
     let mut found = Found::default();
     if !context.parsed.given(CLUSTER_ID.name) {
@@ -158,17 +160,17 @@ fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Fa
             )),
         }
     }
+    let is_recent = |revision: i64| found.compacted.is_none_or(|compacted| revision > compacted);
     let recent = found
         .rows
         .iter()
-        .filter(|row| row.revision > found.compacted)
-        .count();
-    let lost = (found.compacted)
-        .map(|revision| format!("The cluster has discarded the changes up to revision {revision}."));
-    // Downloading and replaying backups takes time, so we only do that unasked if we have nothing to show.
-    if recent as u64 >= query.limit {
+        .filter(|row| row.revision.is_some_and(is_recent));
+    if recent.count() as u64 >= query.limit {
         return Ok(found);
     }
+    let lost = (found.compacted)
+        .map(|revision| format!("The cluster has discarded the changes up to revision {revision}."));
+    // Downloading and replaying backups takes time, so we only do that unasked if we have no dated change to show.
     if query.since.is_none() && found.rows.iter().any(|row| row.origin.unix_ms.is_some()) {
         found.notes.extend(
             lost.map(|lost| format!("{lost} To search the backups too, add a period such as --since=7d.")),
@@ -193,7 +195,7 @@ fn find(context: &Context, runtime: &Runtime, query: &Query) -> Result<Found, Fa
     Ok(found)
 }
 
-/// Adds the changes from the backups.
+/// Adds the changes from the backups. Without `--since`, each round searches further back, until one finds changes.
 fn add_older(found: &mut Found, backups: &Backups<'_>, query: &Query) -> Result<(), Failure> {
     let starts = match query.since {
         Some(since) => vec![since],
@@ -241,6 +243,7 @@ fn merge(found: &mut Found, older: Vec<Row>) {
             *own = row;
         }
     }
+    // A row whose revision is unknown goes where the member's history ends.
     found
         .rows
         .sort_by_key(|row| Reverse(row.revision.or(found.compacted)));
@@ -350,7 +353,7 @@ pub(super) fn last_changes<'a>(
     found
 }
 
-/// The last changes in the backups since a time, up to the member's last compaction.
+/// The last changes in the backups since a time, up to the member's last compaction, and notes on what may be missing.
 fn from_backups(
     backups: &Backups<'_>,
     query: &Query,
@@ -405,7 +408,8 @@ fn by(origin: &Origin) -> Option<String> {
         .map(|author| format!("by {}", crate::screen::one_line(&author)));
     match (origin.cause.text(), author) {
         (Some(cause), Some(author)) => Some(format!("({cause} {author})")),
-        (cause, author) => author.or(cause.map(|cause| format!("({cause})"))),
+        (Some(cause), None) => Some(format!("({cause})")),
+        (None, author) => author,
     }
 }
 

@@ -62,7 +62,7 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
         }
     };
     let selection = plan::selection(context, key)?;
-    let write = match context.parsed.text("format") {
+    let write_document = match context.parsed.text("format") {
         "yaml" => Document::write_yaml,
         "" if file.ends_with(".yaml") || file.ends_with(".yml") => Document::write_yaml,
         "" | "json" => Document::write_json,
@@ -92,7 +92,7 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
     };
     let write = |out: &mut dyn Write| {
         let mut out = BufWriter::new(out);
-        write(&document, &mut out).and_then(|()| out.flush())
+        write_document(&document, &mut out).and_then(|()| out.flush())
     };
     let path = Path::new(file);
     if file == "-" {
@@ -135,7 +135,8 @@ pub(crate) fn export(context: &Context, runtime: &Runtime) -> Result<(), Failure
 }
 
 pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
-    let (parsed, [file]) = (&context.parsed, context.args()) else {
+    let parsed = &context.parsed;
+    let [file] = context.args() else {
         return Err(Failure::bad_args(
             "give the file to import, or - for standard input",
         ));
@@ -184,12 +185,15 @@ pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure
     let member = plan::connect(context, runtime)?;
     let mut present = BTreeMap::new();
     let see = |kv: KeyValue| drop(present.insert(kv.key.clone(), kv));
-    match prefix.as_ref().filter(|_| parsed.is("prune")) {
-        Some(prefix) => drop(member.scan(keys::under(prefix.as_bytes(), 0), see)?),
-        None => member.look_up(&Vec::from_iter(pairs.iter().map(|pair| &pair.0[..])), see)?,
+    match &prefix {
+        Some(prefix) if parsed.is("prune") => {
+            member.scan(keys::under(prefix.as_bytes(), 0), see)?;
+        }
+        _ => member.look_up(&Vec::from_iter(pairs.iter().map(|(key, _)| &key[..])), see)?,
     }
     let mut plan = Plan::default();
     let heading = format!("Importing {} from {file}.", count(pairs.len(), "key"));
+    // An export is sorted, so if it was cut off, --prune would delete the keys after its last one.
     let is_after_end = |kv: &KeyValue| kv.lease == 0 && pairs.last().is_none_or(|(last, _)| kv.key > *last);
     if present.values().any(is_after_end) {
         if pairs.is_empty() {
@@ -217,13 +221,19 @@ pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure
         }
     }
     let prefix_len = prefix.map_or(0, |prefix| prefix.len());
+    // Whatever is left in `present` isn't in the file, which only happens with --prune.
     for kv in present.into_values().filter(|kv| kv.lease == 0) {
-        match separator.zip(kv.key.get(prefix_len).copied()) {
-            _ if is_locked(&kv, Some(&kv)) => plan.skipped.push((kv.key, Skip::Lock)),
-            Some((separator, next)) if next != separator && prefix_len > 0 => {
-                plan.skipped.push((kv.key, Skip::Neighbour));
-            }
-            _ => plan.delete(kv),
+        // For example, `products/a` is only a neighbour if the prefix `prod` was meant to be `prod/`.
+        let is_neighbour = match (separator, kv.key.get(prefix_len)) {
+            (Some(separator), Some(&next)) => prefix_len > 0 && next != separator,
+            _ => false,
+        };
+        if is_locked(&kv, Some(&kv)) {
+            plan.skipped.push((kv.key, Skip::Lock));
+        } else if is_neighbour {
+            plan.skipped.push((kv.key, Skip::Neighbour));
+        } else {
+            plan.delete(kv);
         }
     }
     if let Some(first) = plan.steps.first() {
@@ -235,19 +245,23 @@ pub(crate) fn import(context: &Context, runtime: &Runtime) -> Result<(), Failure
 }
 
 /// Whether a prefix ends in the middle of a name, so that `prod` also covers `products/`.
-fn is_open(prefix: &str) -> bool {
+fn ends_mid_name(prefix: &str) -> bool {
     prefix.ends_with(char::is_alphanumeric)
 }
 
 /// The separator that the file's prefix was evidently meant to end with, because all keys go on with it.
 fn missing_separator(document: &Document) -> Option<u8> {
-    let prefix = document.prefix.as_deref().filter(|prefix| is_open(prefix))?;
-    let mut next = document
+    let prefix = document
+        .prefix
+        .as_deref()
+        .filter(|prefix| ends_mid_name(prefix))?;
+    let mut after_prefix = document
         .pairs
         .iter()
         .filter_map(|(key, _)| key.get(prefix.len()).copied());
-    next.next()
-        .filter(|first| first.is_ascii_punctuation() && next.all(|other| other == *first))
+    let first = after_prefix.next()?;
+    let is_separator = first.is_ascii_punctuation() && after_prefix.all(|other| other == first);
+    is_separator.then_some(first)
 }
 
 /// Guards against a variable that wasn't set, be it in this command or in the export, and against a forgotten slash.
@@ -266,7 +280,7 @@ fn check_prefixes(context: &Context, document: &Document) -> Result<(), Failure>
             ));
         }
         _ if !parsed.is("prune") => return Ok(()),
-        (_, Some(to)) if is_open(to) && !from.is_some_and(is_open) => {
+        (_, Some(to)) if ends_mid_name(to) && !from.is_some_and(ends_mid_name) => {
             let text = format!(
                 "--to doesn't end with a separator, so --prune would also delete the keys of every other name that begins with {}",
                 shown(to.as_bytes())
@@ -278,7 +292,7 @@ fn check_prefixes(context: &Context, document: &Document) -> Result<(), Failure>
         (Some(from), _) if plan::is_root(from) => {
             "the file's prefix is empty or only a slash, so --prune would delete every key that it lacks"
         }
-        (Some(from), Some(to)) if from != to && from.starts_with(to) && !is_open(to) => {
+        (Some(from), Some(to)) if from != to && from.starts_with(to) && !ends_mid_name(to) => {
             "--to is a parent of the file's prefix, so --prune would delete the original keys and their neighbours"
         }
         _ => return Ok(()),

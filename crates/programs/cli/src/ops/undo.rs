@@ -21,7 +21,8 @@ pub(crate) const UNDO: Command = command(
     "[options] <key>\n       mainstay undo [options] --namespace=NAME [etcd-prefix]",
     "Brings back deleted or overwritten keys, after showing what would change",
 )
-.flags(&[PREFIX,
+.flags(&[
+    PREFIX,
     moment::AT,
     moment::REVISION,
     moment::BEFORE,
@@ -57,7 +58,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     let keys = selected_keys(context)?;
     let context = &super::doctor::installed::daily_connection(context).0;
     let client = runtime.block_on(context.connect())?;
-    let member = context.pinned_to(&client);
+    let pinned = context.pinned_to(&client);
     let endpoint = client.endpoint().to_owned();
     drop(client);
     let options = Options {
@@ -72,7 +73,7 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         endpoints: context.endpoints(),
     };
     let undo = undo::plan(&Host { context, runtime }, &options)?;
-    propose(context, runtime, &options, undo).run(&member, runtime)
+    propose(context, runtime, &options, undo).run(&pinned, runtime)
 }
 
 fn selected_keys(context: &Context) -> Result<Selection, Failure> {
@@ -185,6 +186,7 @@ fn circumstances(deleted: &Deleted) -> String {
     text
 }
 
+/// Gives the `undo` crate access to the members, the backups and the terminal.
 struct Host<'a> {
     context: &'a Context,
     runtime: &'a Runtime,

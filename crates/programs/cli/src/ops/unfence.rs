@@ -40,13 +40,18 @@ pub(crate) async fn run(context: &Context) -> Result<(), Failure> {
         return Err(failed(format!("nothing was changed: {refusal}")));
     }
     let was_fenced = page["was_fenced"] == true;
-    let scheme = match installed::has_tls_flags(context) {
-        _ if endpoint.contains("://") => "",
-        true => "https://",
-        false => "http://",
+    if context.printer.format == Format::Json {
+        say!("{}", json!({"was_fenced": was_fenced}));
+        return Ok(());
+    }
+    let scheme = if endpoint.contains("://") {
+        ""
+    } else if installed::has_tls_flags(context) {
+        "https://"
+    } else {
+        "http://"
     };
     match was_fenced {
-        _ if context.printer.format == Format::Json => say!("{}", json!({"was_fenced": was_fenced})),
         true => say!(
             "{endpoint} accepts writes again, and the other members of its cluster will follow.\n\
              If another cluster has taken its place, that one goes on serving too. Stop its members, and run this on each:\n  \

@@ -32,19 +32,20 @@ impl Backups<'_> {
         };
         start
             .into_iter()
-            .chain(self.blind_spots(since, compacted))
+            .chain(self.later_gaps_since(since, compacted))
             .collect()
     }
 
     /// Like [`Backups::gaps_since`], but without the time before the oldest log file.
-    fn blind_spots(&self, since: i64, compacted: Option<i64>) -> Vec<String> {
-        let is_needed = |point: &backup::Point| compacted.is_none_or(|revision| point.revision.0 < revision);
+    fn later_gaps_since(&self, since: i64, compacted: Option<i64>) -> Vec<String> {
+        let is_compacted =
+            |point: &backup::Point| compacted.is_none_or(|revision| point.revision.0 < revision);
         let gaps =
-            (self.inventory.gaps().into_iter()).filter(|gap| gap.to.time >= since && is_needed(&gap.from));
+            (self.inventory.gaps().into_iter()).filter(|gap| gap.to.time >= since && is_compacted(&gap.from));
         let gaps = gaps.map(|gap| format!("Changes may be missing {gap}."));
-        let end = self.inventory.newest().filter(is_needed);
+        let end = self.inventory.newest().filter(is_compacted);
         let end = end.map(|end| format!("The backups end at {end}, so later changes may be missing."));
-        self.before_recovery(since)
+        self.recovery_hint(since)
             .into_iter()
             .chain(gaps)
             .chain(end)
@@ -52,7 +53,7 @@ impl Backups<'_> {
     }
 
     /// If this cluster has replaced another one since a time, says how to search the backups of that one.
-    fn before_recovery(&self, since: i64) -> Option<String> {
+    fn recovery_hint(&self, since: i64) -> Option<String> {
         let location = &self.archive.location;
         let first = self.inventory.catalog.entries.first();
         if first.is_some_and(|first| first.id.time < since) {
@@ -89,7 +90,9 @@ impl undo::Backups for Backups<'_> {
             i64::MIN
         };
         let restored = self.restore(moment);
-        if let Some(text) = restored.as_ref().err().and_then(|_| self.before_recovery(since)) {
+        if restored.is_err()
+            && let Some(text) = self.recovery_hint(since)
+        {
             note!("{text}");
         }
         Ok(restored?)
@@ -98,7 +101,7 @@ impl undo::Backups for Backups<'_> {
     fn blind_spots(&self, compacted: Revision) -> Vec<String> {
         match self.inventory.spans().is_empty() {
             true => self.gaps_since(i64::MIN, Some(compacted.0)),
-            false => self.blind_spots(i64::MIN, Some(compacted.0)),
+            false => self.later_gaps_since(i64::MIN, Some(compacted.0)),
         }
     }
 
@@ -107,7 +110,9 @@ impl undo::Backups for Backups<'_> {
             Ok(restored) => Ok(restored.snapshot),
             Err(failure) => {
                 let Some(entry) = self.with_revision(revision) else {
-                    self.before_recovery(i64::MIN).inspect(|text| note!("{text}"));
+                    if let Some(text) = self.recovery_hint(i64::MIN) {
+                        note!("{text}");
+                    }
                     return Err(failure.into());
                 };
                 Ok(self.fetch_for_use(entry)?)

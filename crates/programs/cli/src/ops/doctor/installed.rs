@@ -13,7 +13,7 @@ use crate::{EXIT_ERROR, Failure};
 
 /// Finds the member installed on this machine, if any, and tells the operator where its settings came from.
 pub(super) fn find() -> Result<Option<Installation>, Failure> {
-    match installation::find(&Search::new(&[], doctor_host::default_host)) {
+    match find_quietly() {
         Ok(member) => {
             note!("The settings come from {}.", member.origin);
             Ok(Some(member))
@@ -21,6 +21,10 @@ pub(super) fn find() -> Result<Option<Installation>, Failure> {
         Err(Error::NotFound) => Ok(None),
         Err(error) => Err(failure(&error)),
     }
+}
+
+fn find_quietly() -> Result<Installation, Error> {
+    installation::find(&Search::new(&[], doctor_host::default_host))
 }
 
 pub(super) fn failure(error: &Error) -> Failure {
@@ -46,17 +50,15 @@ pub(crate) fn connection(context: &Context) -> (Context, Option<Installation>) {
 /// Like [`connection`], for the commands of daily work. They should reach the same cluster as `get` does wherever that
 /// works, so they ignore servers that were started by hand, and say nothing if they find no installation.
 pub(crate) fn daily_connection(context: &Context) -> (Context, Option<Installation>) {
-    let search = || installation::find(&Search::new(&[], doctor_host::default_host)).ok();
-    let is_installed =
-        |member: &Installation| !matches!(member.kind, installation::Kind::Process { pid: Some(_) });
-    match (!has_endpoints(context))
-        .then(search)
-        .flatten()
-        .filter(is_installed)
+    let was_started_by_hand =
+        |member: &Installation| matches!(member.kind, installation::Kind::Process { pid: Some(_) });
+    if !has_endpoints(context)
+        && let Ok(member) = find_quietly()
+        && !was_started_by_hand(&member)
     {
-        Some(member) => (reaching(context, &member.config), Some(member)),
-        None => (context.clone(), None),
+        return (reaching(context, &member.config), Some(member));
     }
+    (context.clone(), None)
 }
 
 pub(super) fn has_endpoints(context: &Context) -> bool {
@@ -69,12 +71,10 @@ pub(super) fn has_endpoints(context: &Context) -> bool {
 /// operator gave endpoints, the copy is unchanged.
 pub(super) fn reaching(context: &Context, config: &Config) -> Context {
     let mut context = context.clone();
-    let Some(scheme) = config
-        .advertise_client_urls
-        .first()
-        .map(config::Url::scheme)
-        .filter(|_| !has_endpoints(&context))
-    else {
+    if has_endpoints(&context) {
+        return context;
+    }
+    let Some(scheme) = config.advertise_client_urls.first().map(config::Url::scheme) else {
         return context;
     };
     // Add the loopback listeners too, because an advertised URL may point to a service or exist only inside a container
@@ -92,8 +92,8 @@ pub(super) fn reaching(context: &Context, config: &Config) -> Context {
         .advertise_client_urls
         .iter()
         .map(|url| (url.scheme(), url.to_string()));
-    for (other, url) in advertised.chain(loopback) {
-        if other == scheme && !context.endpoints.contains(&url) {
+    for (url_scheme, url) in advertised.chain(loopback) {
+        if url_scheme == scheme && !context.endpoints.contains(&url) {
             context.endpoints.push(url);
         }
     }
@@ -106,7 +106,7 @@ pub(super) fn reaching(context: &Context, config: &Config) -> Context {
 /// Adds the installed member's certificates, if `endpoint` is that member and needs them.
 pub(crate) fn with_certificates(context: &Context, endpoint: &str) -> Context {
     let mut context = context.clone();
-    if let Ok(Installation { config, .. }) = installation::find(&Search::new(&[], doctor_host::default_host))
+    if let Ok(Installation { config, .. }) = find_quietly()
         && (config.advertise_client_urls.iter())
             .any(|url| url.scheme().is_tls() && url.to_string() == endpoint)
     {
@@ -154,6 +154,7 @@ pub(super) async fn other_endpoints(
                 .filter_map(|member| Member::from_json(member.to_string().as_bytes()).ok());
             members.collect::<Vec<_>>()
         });
+    // These requests are only sent if the loop polls them, because the data file has named no other member.
     let mut peers: FuturesUnordered<_> = peers.collect();
     while !members.iter().any(is_other)
         && let Some(list) = peers.next().await
@@ -206,8 +207,7 @@ pub(super) fn note_divergence(cluster: &mut Cluster) {
         .filter(|member| !member.is_up())
         .peekable();
     if stopped.peek().is_some()
-        && let Ok(Installation { config, .. }) =
-            installation::find(&Search::new(&[], doctor_host::default_host))
+        && let Ok(Installation { config, .. }) = find_quietly()
         && recovery::check::has_met_other_history(&config.data_dir)
     {
         for member in stopped {

@@ -24,9 +24,11 @@ pub(crate) const STATUS: Command = command(
 );
 
 const COLUMNS: usize = 80;
+const TITLE_COLUMNS: usize = 9;
+const BAR_COLUMNS: usize = 20;
 const LIMITS_SHOWN: usize = 3;
 /// How long a member may take to respond, unless `--command-timeout` is given.
-const PATIENCE: Duration = Duration::from_millis(600);
+const SHORT_PATIENCE: Duration = Duration::from_millis(600);
 
 pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
     if !context.args().is_empty() {
@@ -49,7 +51,7 @@ pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
     let overview = match context.parsed.given("command-timeout") {
         true => glance(context.timeout()).await?,
         // If nothing is wrong except that responses came too late, the cluster may just be far away.
-        false => match glance(PATIENCE).await {
+        false => match glance(SHORT_PATIENCE).await {
             Err(failure) if failure.cause == Cause::TimedOut => glance(collect::PATIENCE).await?,
             Ok(overview) if overview.is_only_slow() => glance(collect::PATIENCE).await?,
             result => result?,
@@ -94,17 +96,25 @@ fn revision(status: &StatusResponse) -> i64 {
 
 fn version(member: &Member) -> Option<String> {
     let status = member.status.as_ref()?;
-    Some(
-        match member
-            .metrics
-            .as_ref()
-            .map(|metrics| metrics.after.mainstay_version())
-        {
-            Some(Some(version)) => format!("Mainstay {version}"),
-            Some(None) => format!("etcd {}", status.version),
-            None => format!("API {}", status.version),
-        },
-    )
+    // Only the metrics tell Mainstay from etcd.
+    let Some(metrics) = &member.metrics else {
+        return Some(format!("API {}", status.version));
+    };
+    Some(match metrics.after.mainstay_version() {
+        Some(version) => format!("Mainstay {version}"),
+        None => format!("etcd {}", status.version),
+    })
+}
+
+/// The used space, with a bar that shows its `share` of the quota.
+fn describe_space(usage: &Usage, share: f64) -> String {
+    let used = bytes(usage.used_bytes);
+    let Some(quota) = usage.quota_bytes else {
+        return format!("{used}, without a quota");
+    };
+    let filled = (share.min(1.0) * BAR_COLUMNS as f64).round() as usize;
+    let bar = "█".repeat(filled) + &"░".repeat(BAR_COLUMNS - filled);
+    format!("{bar} {used} of {} ({:.0}%)", bytes(quota), share * 100.0)
 }
 
 impl Overview {
@@ -116,6 +126,7 @@ impl Overview {
             && (cluster.may_lack_members || cluster.members.iter().any(|member| member.status.is_none()))
     }
 
+    /// Whether the only problem is that some members haven't responded, while all the others have a leader.
     fn is_only_slow(&self) -> bool {
         let mut problems = self
             .report
@@ -128,32 +139,40 @@ impl Overview {
             && self.cluster.members.iter().all(has_leader)
     }
 
+    /// The highest value of a metric among the members.
     fn highest(&self, name: &str) -> Option<i64> {
         (self.cluster.members.iter())
             .filter_map(|member| Some(member.metric(name)? as i64))
             .max()
     }
 
-    /// The usage of the member that is closest to its quota.
+    /// The usage of the member that is closest to its quota, and the share of the quota that it uses.
     fn space(&self) -> Option<(Usage, f64)> {
         let members = self.cluster.members.iter();
         let usages = members.filter_map(|member| Some((member.usage()?, member.used_share().unwrap_or(0.0))));
-        usages
-            .max_by(|one, other| (one.1.total_cmp(&other.1)).then(one.0.used_bytes.cmp(&other.0.used_bytes)))
+        usages.max_by(|(usage, share), (other, other_share)| {
+            share
+                .total_cmp(other_share)
+                .then(usage.used_bytes.cmp(&other.used_bytes))
+        })
     }
 
     fn role(&self, member: &Member) -> Option<&'static str> {
-        match member.is_learner {
-            _ if !member.is_up() => None,
-            true if member.id.is_replica() => Some("replica"),
-            true => Some("learner"),
-            false if self.cluster.leader().is_some_and(|leader| leader.id == member.id) => Some("leader"),
-            false => Some(if self.cluster.leader().is_some() {
-                "follower"
-            } else {
-                "voter"
-            }),
+        if !member.is_up() {
+            return None;
         }
+        if member.is_learner {
+            return Some(if member.id.is_replica() {
+                "replica"
+            } else {
+                "learner"
+            });
+        }
+        Some(match self.cluster.leader() {
+            Some(leader) if leader.id == member.id => "leader",
+            Some(_) => "follower",
+            None => "voter",
+        })
     }
 
     fn state(&self, member: &Member) -> (&'static str, Style) {
@@ -171,29 +190,16 @@ impl Overview {
     }
 
     fn backup(&self) -> String {
-        let time = |name| self.highest(name).filter(|time| *time > 0);
-        let newest = time("mainstay_backup_last_timestamp_seconds");
-        let last = match (newest, self.highest("mainstay_backup_info")) {
-            (Some(time), _) if self.highest("mainstay_backup_last_verified_timestamp_seconds") == newest => {
-                format!("{}, verified", ago(time))
-            }
-            (Some(time), _) => format!("{}, not verified", ago(time)),
-            (None, Some(_)) => "none yet".to_owned(),
-            _ if self.cluster.members.iter().all(|member| member.metrics.is_none()) => "unknown".to_owned(),
-            _ if self
-                .cluster
-                .members
-                .iter()
-                .all(|member| member.is_mainstay() != Some(true)) =>
-            {
-                "unknown, because etcd makes none itself".to_owned()
-            }
-            _ => "not configured (the members need --backup-target)".to_owned(),
+        let newest = self.highest("mainstay_backup_last_timestamp_seconds");
+        let Some(time) = newest.filter(|time| *time > 0) else {
+            return self.why_no_backup().to_owned();
         };
-        match self
-            .highest("mainstay_backup_log_lag_seconds")
-            .filter(|_| newest.is_some())
-        {
+        let is_verified = self.highest("mainstay_backup_last_verified_timestamp_seconds") == Some(time);
+        let last = match is_verified {
+            true => format!("{}, verified", ago(time)),
+            false => format!("{}, not verified", ago(time)),
+        };
+        match self.highest("mainstay_backup_log_lag_seconds") {
             Some(0) => last + "; the log archive is current",
             Some(lag) => format!(
                 "{last}; the log archive is {} behind",
@@ -203,10 +209,27 @@ impl Overview {
         }
     }
 
+    fn why_no_backup(&self) -> &'static str {
+        let members = &self.cluster.members;
+        if self.highest("mainstay_backup_info").is_some() {
+            "none yet"
+        } else if members.iter().all(|member| member.metrics.is_none()) {
+            "unknown"
+        } else if members.iter().all(|member| member.is_mainstay() != Some(true)) {
+            "unknown, because etcd makes none itself"
+        } else {
+            "not configured (the members need --backup-target)"
+        }
+    }
+
     fn print(&self, context: &Context) {
         let Verdict { health, problems } = &self.report.verdict;
         let line = |title: &str, text: &str| {
-            say!("{}{}", paint(FAINT, format!("{title:9}")), wrap(text, 9, COLUMNS))
+            say!(
+                "{}{}",
+                paint(FAINT, format!("{title:TITLE_COLUMNS$}")),
+                wrap(text, TITLE_COLUMNS, COLUMNS)
+            )
         };
         say!("{}{}", paint(FAINT, "Health   "), painted(*health));
         if !problems.is_empty() {
@@ -223,20 +246,7 @@ impl Overview {
             &self.cluster.leader().map_or(nobody.to_owned(), Member::label),
         );
         if let Some((usage, share)) = self.space() {
-            let used = usage.used_bytes;
-            let text = usage
-                .quota_bytes
-                .map_or(format!("{}, without a quota", bytes(used)), |quota| {
-                    let filled = (share.min(1.0) * 20.0).round() as usize;
-                    let bar = "█".repeat(filled) + &"░".repeat(20 - filled);
-                    format!(
-                        "{bar} {} of {} ({:.0}%)",
-                        bytes(used),
-                        bytes(quota),
-                        share * 100.0
-                    )
-                });
-            line("Space", &text);
+            line("Space", &describe_space(&usage, share));
         }
         for (at, row) in self.cluster.limits.iter().take(LIMITS_SHOWN).enumerate() {
             let state = match row.mode {
@@ -251,6 +261,20 @@ impl Overview {
             line("", "'mainstay top limits' shows the others.");
         }
         line("Backup", &self.backup());
+        self.print_members();
+        if *health != Health::Healthy {
+            say!("\n'mainstay doctor' explains what is wrong and how to fix it.");
+        } else if self
+            .report
+            .findings
+            .iter()
+            .any(|finding| finding.severity == Severity::Error)
+        {
+            say!("\n'mainstay doctor' finds errors that leave the cluster working for now.");
+        }
+    }
+
+    fn print_members(&self) {
         let rows = self.cluster.members.iter().map(|member| {
             let of_status = |cell: fn(&StatusResponse) -> String| member.status.as_ref().map(cell);
             let cells = [
@@ -279,16 +303,6 @@ impl Overview {
         if (self.cluster.members.iter()).any(|member| member.status.is_none() && member.is_connected) {
             say!("\n* Its peers reach it, but its client URL doesn't respond from here.");
         }
-        if *health != Health::Healthy {
-            say!("\n'mainstay doctor' explains what is wrong and how to fix it.");
-        } else if self
-            .report
-            .findings
-            .iter()
-            .any(|finding| finding.severity == Severity::Error)
-        {
-            say!("\n'mainstay doctor' finds errors that leave the cluster working for now.");
-        }
     }
 
     fn json(&self) -> Value {
@@ -314,8 +328,8 @@ impl Overview {
             "health": self.report.verdict.health,
             "problems": self.report.verdict.problems,
             "leader": self.cluster.leader().map(Member::label),
-            "used_bytes": self.space().map(|space| space.0.used_bytes),
-            "quota_bytes": self.space().and_then(|space| space.0.quota_bytes),
+            "used_bytes": self.space().map(|(usage, _)| usage.used_bytes),
+            "quota_bytes": self.space().and_then(|(usage, _)| usage.quota_bytes),
             "limits": self.cluster.limits,
             "last_backup": time("mainstay_backup_last_timestamp_seconds"),
             "last_verified_backup": time("mainstay_backup_last_verified_timestamp_seconds"),

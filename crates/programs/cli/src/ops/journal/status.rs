@@ -43,12 +43,12 @@ fn bytes_since_snapshot(journal: &Description) -> u64 {
 
 /// The reason for a halt, as a name for scripts and as an explanation.
 fn halt(journal: &Description) -> Option<(&'static str, String)> {
-    let lost = lost_writes(journal).map(|text| ("lost_rows", text));
-    lost.or_else(|| {
-        journal
-            .halt
-            .map(|_| ("sealed", Halt::Sealed.explain(&journal.members)))
-    })
+    if let Some(explanation) = lost_writes(journal) {
+        return Some(("lost_rows", explanation));
+    }
+    journal
+        .halt
+        .map(|_| ("sealed", Halt::Sealed.explain(&journal.members)))
 }
 
 fn to_json(journal: &Description, server: &ServerStatus) -> Value {
@@ -109,28 +109,28 @@ fn to_text(
         standbys += &format!("; commits wait for {}", server.synchronous_standby_names);
     }
     let halt = halt(journal);
-    let mut text = format!(
-        "Cluster    {:x}, {}\n\
-         Database   PostgreSQL {} at {}, {} TLS, {} in the journal's tables\n\
-         Standbys   {standbys}\n\
-         Log        rows {} to {}, up to entry {}; {} since the last snapshot\n\
-         Snapshots  {}\n\n",
-        journal.cluster_id,
-        if halt.is_some() {
-            "HALTED"
-        } else {
-            "open for writes"
-        },
+    let state = if halt.is_some() {
+        "HALTED"
+    } else {
+        "open for writes"
+    };
+    let mut text = format!("Cluster    {:x}, {state}\n", journal.cluster_id);
+    text += &format!(
+        "Database   PostgreSQL {} at {}, {} TLS, {} in the journal's tables\n",
         server.version,
         server.host,
         if server.is_encrypted { "with" } else { "without" },
-        bytes(server.table_bytes),
+        bytes(server.table_bytes)
+    );
+    text += &format!("Standbys   {standbys}\n");
+    text += &format!(
+        "Log        rows {} to {}, up to entry {}; {} since the last snapshot\n",
         journal.first_row,
         journal.last.row,
         journal.last.index,
-        bytes(bytes_since_snapshot(journal)),
-        list(snapshots.collect()),
+        bytes(bytes_since_snapshot(journal))
     );
+    text += &format!("Snapshots  {}\n\n", list(snapshots.collect()));
     let members = journal.members.iter().map(|member| {
         let role = match member.has_lost_rows {
             true => "ahead of the journal",

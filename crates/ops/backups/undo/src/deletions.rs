@@ -64,7 +64,7 @@ impl Deletion {
 
 impl Reader<'_> {
     pub(crate) fn last_deletion_of(&mut self, key: &[u8]) -> Result<Deletion, Error> {
-        let last = self.deletions(&keys::only(key, 0))?.pop();
+        let last = self.deletions(&keys::only(key, keys::NOW))?.pop();
         last.ok_or_else(|| Error::NoDeletionOf(Bytes::copy_from_slice(key), self.searched.clone()))
     }
 
@@ -129,7 +129,7 @@ impl Reader<'_> {
                 compacted = Some(revision);
                 continue;
             }
-            if self.end_with_restorable(&mut deletions)? {
+            if self.trim_to_last_restorable(&mut deletions)? {
                 return Ok(Recent {
                     deletions,
                     stopped_at: None,
@@ -158,12 +158,12 @@ impl Reader<'_> {
         };
 
         let mut deletions = Vec::from_iter(self.lost_since_backups(range, compacted)?);
-        if self.end_with_restorable(&mut deletions)? {
+        if self.trim_to_last_restorable(&mut deletions)? {
             return Ok(deletions);
         }
         for since in starts {
             deletions = self.archived(range, since)?;
-            if self.end_with_restorable(&mut deletions)? {
+            if self.trim_to_last_restorable(&mut deletions)? {
                 break;
             }
         }
@@ -171,7 +171,7 @@ impl Reader<'_> {
     }
 
     /// Drops the deletions after the last one with a key that can be restored. Returns false if there is none.
-    fn end_with_restorable(&mut self, deletions: &mut Vec<Deletion>) -> Result<bool, Error> {
+    fn trim_to_last_restorable(&mut self, deletions: &mut Vec<Deletion>) -> Result<bool, Error> {
         // Each lease costs a request, and those before the last permanent key can't change the result.
         let last_permanent = deletions
             .iter()

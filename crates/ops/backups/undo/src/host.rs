@@ -25,6 +25,9 @@ pub trait Host {
     fn connect(&self, endpoint: &str) -> Result<Connection<'_>, HostError>;
 
     /// Asks a member about the times of its revisions. Returns `None` if it doesn't answer.
+    ///
+    /// `name` is the question: `at` for the revision at the time `number`, or `revisions` for the time of the revision
+    /// `number`.
     fn ask_times(&self, endpoint: &str, name: &str, number: i64) -> Option<serde_json::Value>;
 
     /// Opens the backups of the running cluster, or those of the other cluster that the user has chosen.
@@ -105,14 +108,13 @@ impl Connection<'_> {
         request.limit = if request.keys_only { PAGE_NAMES } else { PAGE_KEYS };
         loop {
             let page = self.range(&request)?;
-            if request.revision == 0 {
+            if request.revision == keys::NOW {
                 request.revision = page.header.unwrap_or_default().revision;
             }
-            let next = page
-                .kvs
-                .last()
-                .filter(|_| page.more)
-                .map(|last| keys::after(&last.key));
+            let next = match page.kvs.last() {
+                Some(last) if page.more => Some(keys::after(&last.key)),
+                _ => None,
+            };
             progress(page.kvs.len() as u64);
             page.kvs.into_iter().for_each(&mut see);
             match next {
@@ -132,7 +134,7 @@ impl Connection<'_> {
         };
         let span = pb::RangeRequest {
             range_end: keys::after(last),
-            ..keys::only(first, 0)
+            ..keys::only(first, keys::NOW)
         };
         let mut see = |kv: KeyValue| {
             if names.binary_search(&&kv.key[..]).is_ok() {
@@ -143,7 +145,7 @@ impl Connection<'_> {
             // The user may have the right to these keys, but not to the ones between them.
             Err(Error::Status(status)) if status == PERMISSION_DENIED => {
                 for name in names {
-                    let response = self.range(&keys::only(name, 0))?;
+                    let response = self.range(&keys::only(name, keys::NOW))?;
                     response.kvs.into_iter().for_each(&mut see);
                 }
                 Ok(())
@@ -159,7 +161,7 @@ impl Connection<'_> {
     pub fn cluster_id(&self, key: &[u8]) -> Result<u64, Error> {
         let request = pb::RangeRequest {
             count_only: true,
-            ..keys::only(key, 0)
+            ..keys::only(key, keys::NOW)
         };
         Ok(self.range(&request)?.header.unwrap_or_default().cluster_id)
     }

@@ -5,6 +5,9 @@ use bytes::Bytes;
 use client::prefix_end;
 use console_values::shown;
 
+/// The revision with which a request asks for the current state.
+pub(crate) const NOW: i64 = 0;
+
 /// The keys that a command's argument stands for. As with `get` and `del`, only `--prefix` makes it a prefix.
 #[derive(Clone, Debug)]
 pub enum Selection {
@@ -32,7 +35,7 @@ impl Selection {
 
     /// The request for these keys as they are now.
     pub fn now(&self) -> pb::RangeRequest {
-        self.at(0)
+        self.at(NOW)
     }
 
     /// The words that follow "deletion", as in "of app/config" or "under app/".

@@ -5,7 +5,7 @@
 //! byte under their old keys, so objects that are encrypted at rest work too. We only decode a value to order the
 //! objects and to warn of conflicts, and fall back on the name of its resource where we can't.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
@@ -49,14 +49,34 @@ struct Object {
     fields: Value,
 }
 
+/// The order of objects that have the same owner or none, from first to last.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// An operator's custom resources often own objects of any other kind.
+    UnreadableCustomResource,
+    /// The resource at this position in [`PREREQUISITES`].
+    Prerequisite(usize),
+    Ordinary,
+    /// One of the [`DEPENDENTS`].
+    Dependent,
+}
+
+/// A key as it was at `revision`, which may be later than its last write.
+#[derive(Clone)]
+struct KeyAtRevision {
+    kv: KeyValue,
+    revision: i64,
+}
+
 /// Splits the part of a key after the etcd prefix into resource, namespace and name. The resource has two segments for
 /// services and for custom resources, whose API group always has a dot.
 fn split(path: &[u8]) -> Option<(&str, &str, &str)> {
     let (rest, name) = str::from_utf8(path).ok()?.rsplit_once('/')?;
     let (resource, namespace) = rest.rsplit_once('/')?;
     let segments: Vec<&str> = resource.split('/').collect();
-    let has_two = segments[0].contains('.') || segments[0] == "services";
-    (segments.len() == 1 + usize::from(has_two)).then_some((resource, namespace, name))
+    let has_group = segments[0].contains('.') || segments[0] == "services";
+    let expected_segments = if has_group { 2 } else { 1 };
+    (segments.len() == expected_segments).then_some((resource, namespace, name))
 }
 
 /// Prepares the Kubernetes objects among the `past` keys of a prefix. An object with finalizers is marked as terminating
@@ -75,9 +95,9 @@ pub(crate) fn revive(
         has_namespace |= path.starts_with(b"namespaces/") && !present.contains_key(&kv.key);
         // If there is no such version, the rules will skip the object.
         if is_terminating(&decode(kv))
-            && let Some((earlier, _)) = if_recorded(before_termination(reader, &kv.key, kv.mod_revision - 1))?
+            && let Some(earlier) = if_recorded(before_termination(reader, &kv.key, kv.mod_revision - 1))?
         {
-            *kv = earlier;
+            *kv = earlier.kv;
         }
     }
     if has_namespace {
@@ -100,6 +120,10 @@ impl Object {
             fields: decode(&kv),
             kv,
         })
+    }
+
+    fn uid(&self) -> Option<&str> {
+        self.fields["metadata"]["uid"].as_str()
     }
 
     fn owners(&self) -> &[Value] {
@@ -128,72 +152,72 @@ impl Object {
         }
     }
 
-    /// Where the object comes among those that have the same owner or none.
-    fn rank(&self) -> (usize, &[u8]) {
-        let rank = match PREREQUISITES
+    /// Where the object comes among those that have the same owner or none. The key breaks ties.
+    fn rank(&self) -> (Rank, &[u8]) {
+        let prerequisite = PREREQUISITES
             .iter()
-            .position(|resource| *resource == self.resource)
-        {
-            Some(position) => 1 + position,
-            // An operator's custom resources often own objects of any other kind.
-            None if self.resource.contains('/') && self.fields.is_null() => 0,
-            None => 1 + PREREQUISITES.len() + usize::from(DEPENDENTS.contains(&self.resource.as_str())),
+            .position(|resource| *resource == self.resource);
+        let rank = match prerequisite {
+            Some(position) => Rank::Prerequisite(position),
+            None if self.resource.contains('/') && self.fields.is_null() => Rank::UnreadableCustomResource,
+            None if DEPENDENTS.contains(&self.resource.as_str()) => Rank::Dependent,
+            None => Rank::Ordinary,
         };
         (rank, &self.kv.key)
+    }
+}
+
+/// Who owns whom among the objects that we restore.
+#[derive(Default)]
+struct Ownership<'a> {
+    by_uid: BTreeMap<&'a str, &'a Object>,
+    /// The objects that each UID owns.
+    dependents: BTreeMap<&'a str, Vec<&'a Object>>,
+}
+
+impl<'a> Ownership<'a> {
+    fn add(&mut self, object: &'a Object) {
+        if let Some(uid) = object.uid() {
+            self.by_uid.insert(uid, object);
+        }
+        for uid in object.owners().iter().filter_map(|owner| owner["uid"].as_str()) {
+            self.dependents.entry(uid).or_default().push(object);
+        }
+    }
+
+    /// Gives the key of `object` the next position if all its owners are placed, and goes on with its dependents.
+    fn place(&self, object: &'a Object, depth: usize, positions: &mut BTreeMap<&'a [u8], usize>) {
+        let is_placed = |other: &Object| positions.contains_key(&*other.kv.key);
+        let mut owners = object
+            .owners()
+            .iter()
+            .filter_map(|owner| self.by_uid.get(owner["uid"].as_str()?));
+        if is_placed(object) || depth > OWNERS_MAX || !owners.all(|owner| is_placed(owner)) {
+            return;
+        }
+        positions.insert(&object.kv.key, positions.len());
+        let uid = object.uid().unwrap_or_default();
+        for dependent in self.dependents.get(uid).into_iter().flatten() {
+            self.place(dependent, depth + 1, positions);
+        }
     }
 }
 
 /// Orders objects so that each follows its owners closely. The garbage collector deletes an object whose owner is
 /// missing, and a controller creates the objects that it misses, so it is best if both arrive in one transaction.
 fn in_order(objects: &[Object]) -> Vec<&Object> {
-    fn visit<'a>(
-        object: &'a Object,
-        depth: usize,
-        family: &Family<'a>,
-        ordered: &mut BTreeMap<&'a [u8], (usize, &'a Object)>,
-    ) {
-        let is_placed = |other: &Object| ordered.contains_key(&*other.kv.key);
-        let mut owners = object
-            .owners()
-            .iter()
-            .filter_map(|owner| family.by_uid.get(owner["uid"].as_str()?));
-        if is_placed(object) || depth > OWNERS_MAX || !owners.all(|owner| is_placed(owner)) {
-            return;
-        }
-        ordered.insert(&object.kv.key, (ordered.len(), object));
-        let uid = object.fields["metadata"]["uid"].as_str().unwrap_or_default();
-        for dependent in family.dependents.get(uid).into_iter().flatten() {
-            visit(dependent, depth + 1, family, ordered);
-        }
-    }
-
-    #[derive(Default)]
-    struct Family<'a> {
-        by_uid: BTreeMap<&'a str, &'a Object>,
-        dependents: BTreeMap<&'a str, Vec<&'a Object>>,
-    }
-
     let mut ranked = Vec::from_iter(objects);
-    let mut family = Family::default();
     ranked.sort_by_key(|object| object.rank());
+    let mut ownership = Ownership::default();
     for &object in &ranked {
-        family
-            .by_uid
-            .extend(object.fields["metadata"]["uid"].as_str().map(|uid| (uid, object)));
-        for uid in object.owners().iter().filter_map(|owner| owner["uid"].as_str()) {
-            family.dependents.entry(uid).or_default().push(object);
-        }
+        ownership.add(object);
     }
-    let mut ordered = BTreeMap::new();
-    ranked
-        .iter()
-        .for_each(|object| visit(object, 0, &family, &mut ordered));
-    // Objects that own each other go last.
-    ranked.sort_by_key(|object| {
-        ordered
-            .get(&*object.kv.key)
-            .map_or(usize::MAX, |(place, _)| *place)
-    });
+    let mut positions = BTreeMap::new();
+    for &object in &ranked {
+        ownership.place(object, 0, &mut positions);
+    }
+    // Objects that own each other have no position, and go last.
+    ranked.sort_by_key(|object| positions.get(&*object.kv.key).copied().unwrap_or(usize::MAX));
     ranked
 }
 
@@ -204,7 +228,7 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
     }
     let root = format!("{}/", reader.options.keys.name().trim_end_matches('/'));
     let key = format!("{root}namespaces/{name}").into_bytes();
-    let current = reader.present(keys::only(&key, 0))?.pop();
+    let current = reader.present(keys::only(&key, keys::NOW))?.pop();
     if current.as_ref().is_some_and(|kv| is_terminating(&decode(kv))) {
         return Err(Error::StillTerminating(name.to_owned()));
     }
@@ -213,16 +237,18 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
         ..Plan::default()
     };
     let mut deleted = None;
-    let (mut namespace, revision) = match revision {
+    let active = match revision {
         Some(revision) => {
             let found = before_termination(reader, &key, revision)?;
-            let is_encrypted = decode(&found.0).is_null();
-            let earlier =
-                is_encrypted.then(|| before_encrypted_termination(reader, &root, name, found.clone()));
-            earlier
-                .map_or(Ok(None), if_recorded)?
-                .filter(|earlier| earlier.1 < revision)
-                .unwrap_or(found)
+            if decode(&found.kv).is_null() {
+                match if_recorded(before_encrypted_termination(reader, &root, name, found.clone()))? {
+                    // A termination that began after the chosen revision doesn't concern us.
+                    Some(earlier) if earlier.revision < revision => earlier,
+                    _ => found,
+                }
+            } else {
+                found
+            }
         }
         None => {
             let deletion = reader.last_deletion_of(&key).map_err(|error| match error {
@@ -235,12 +261,14 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
             })?;
             deleted = Some(reader.describe(&deletion));
             let mut found = before_termination(reader, &key, deletion.before)?;
-            if decode(&found.0).is_null() {
+            if decode(&found.kv).is_null() {
                 found = before_encrypted_termination(reader, &root, name, found)?;
             }
             found
         }
     };
+    let revision = active.revision;
+    let mut namespace = active.kv;
     let is_inside = |other: &[u8]| {
         (other.strip_prefix(root.as_bytes()).and_then(split))
             .is_some_and(|(_, namespace, _)| namespace == name)
@@ -249,7 +277,7 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
     if decode(&namespace).is_null() {
         namespace = surely_active(reader, namespace, &past, &mut plan)?;
     }
-    let mut present = by_key(reader.live(keys::under(root.as_bytes(), 0), Some(&is_inside))?);
+    let mut present = by_key(reader.live(keys::under(root.as_bytes(), keys::NOW), Some(&is_inside))?);
     present.extend(current.map(|kv| (kv.key.clone(), kv)));
     let objects = select(
         past.into_iter().filter_map(|kv| Object::new(&root, kv)).collect(),
@@ -272,18 +300,18 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
     })
 }
 
-/// Goes back from `revision` to the last revision at which the namespace wasn't terminating.
+/// Goes back from `revision` to the last revision at which the object at `key` wasn't visibly terminating.
 fn before_termination(
     reader: &mut Reader<'_>,
     key: &[u8],
     mut revision: i64,
-) -> Result<(KeyValue, i64), Error> {
+) -> Result<KeyAtRevision, Error> {
     loop {
         let Some(kv) = reader.read(keys::only(key, revision), None)?.pop() else {
             return Err(Error::NoNamespace(revision));
         };
         if !is_terminating(&decode(&kv)) {
-            return Ok((kv, revision));
+            return Ok(KeyAtRevision { kv, revision });
         }
         revision = kv.mod_revision - 1;
     }
@@ -297,15 +325,15 @@ fn before_encrypted_termination(
     reader: &mut Reader<'_>,
     root: &str,
     name: &str,
-    (last, revision): (KeyValue, i64),
-) -> Result<(KeyValue, i64), Error> {
+    last: KeyAtRevision,
+) -> Result<KeyAtRevision, Error> {
     let account = format!("{root}serviceaccounts/{name}/default");
     // If the account still existed, this state is from an older backup, and the termination had not begun.
     if !reader
-        .read(keys::only(account.as_bytes(), revision), None)?
+        .read(keys::only(account.as_bytes(), last.revision), None)?
         .is_empty()
     {
-        return Ok((last, revision));
+        return Ok(last);
     }
     let deletion = reader
         .last_deletion_of(account.as_bytes())
@@ -313,8 +341,8 @@ fn before_encrypted_termination(
             Error::NoDeletionOf(key, searched) => Error::UnknownTermination(key, searched),
             error => error,
         })?;
-    let (marked, _) = before_termination(reader, &last.key, deletion.before)?;
-    before_termination(reader, &last.key, marked.mod_revision - 1)
+    let marked = before_termination(reader, &last.kv.key, deletion.before)?;
+    before_termination(reader, &last.kv.key, marked.kv.mod_revision - 1)
 }
 
 /// Goes back to a version of an encrypted Namespace that can't be terminating, which `namespace` may be if the controller
@@ -420,31 +448,41 @@ fn allocations(service: &Value) -> Vec<String> {
 
 /// Checks the objects that we are about to create against what they refer to outside of their namespace.
 fn conflicts(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Error> {
-    let read = |path: String| reader.present(keys::under(format!("{root}{path}").as_bytes(), 0));
-    let get = |path: String| {
-        Ok::<_, Error>(
-            reader
-                .present(keys::only(format!("{root}{path}").as_bytes(), 0))?
-                .pop(),
-        )
-    };
-    let of = |resource| objects.iter().filter(move |object| object.resource == resource);
-    let mut warnings = Vec::new();
-    let mut taken = BTreeMap::new();
-    if of(SERVICES).next().is_some() {
-        for kv in read(format!("{SERVICES}/"))? {
-            let name = String::from_utf8_lossy(&kv.key[root.len() + SERVICES.len() + 1..]).into_owned();
-            taken.extend(
-                allocations(&decode(&kv))
-                    .into_iter()
-                    .map(|allocation| (allocation, name.clone())),
-            );
+    let mut warnings = service_conflicts(reader, root, objects)?;
+    warnings.extend(volume_conflicts(reader, root, objects)?);
+    warnings.extend(missing_definitions(reader, root, objects)?);
+    let unreadable = objects
+        .iter()
+        .filter(|object| [SERVICES, CLAIMS].contains(&object.resource.as_str()) && object.fields.is_null())
+        .count();
+    if unreadable > 0 {
+        warnings.push(format!(
+            "We couldn't check {} for reused node ports and lost volumes, because Services or claims are encrypted.",
+            count(unreadable, "object")
+        ));
+    }
+    Ok(warnings)
+}
+
+/// Warns of node ports and cluster IPs that another Service has taken.
+fn service_conflicts(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Error> {
+    let services = Vec::from_iter(objects.iter().filter(|object| object.resource == SERVICES));
+    if services.is_empty() {
+        return Ok(Vec::new());
+    }
+    let prefix = format!("{root}{SERVICES}/");
+    let mut holders = BTreeMap::new();
+    for kv in reader.present(keys::under(prefix.as_bytes(), keys::NOW))? {
+        let name = String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned();
+        for allocation in allocations(&decode(&kv)) {
+            holders.insert(allocation, name.clone());
         }
     }
-    for service in of(SERVICES) {
+    let mut warnings = Vec::new();
+    for service in services {
         for (allocation, other) in allocations(&service.fields)
             .iter()
-            .filter_map(|own| taken.get_key_value(own))
+            .filter_map(|own| holders.get_key_value(own))
         {
             warnings.push(format!(
                 "The Service {} had the {allocation}, which now belongs to {other}. Recreate one of the two right after the restore.",
@@ -452,7 +490,13 @@ fn conflicts(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Result<Vec
             ));
         }
     }
-    for claim in of(CLAIMS) {
+    Ok(warnings)
+}
+
+/// Warns of claims whose volume is no longer available.
+fn volume_conflicts(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Error> {
+    let mut warnings = Vec::new();
+    for claim in objects.iter().filter(|object| object.resource == CLAIMS) {
         let Some(name) = claim.fields["spec"]["volumeName"]
             .as_str()
             .filter(|name| !name.is_empty())
@@ -463,7 +507,9 @@ fn conflicts(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Result<Vec
             let holder = &volume["spec"]["claimRef"]["uid"];
             holder.is_string() && *holder != claim.fields["metadata"]["uid"]
         };
-        let problem = match get(format!("persistentvolumes/{name}"))?.map(|kv| decode(&kv)) {
+        let key = format!("{root}persistentvolumes/{name}");
+        let current = reader.present(keys::only(key.as_bytes(), keys::NOW))?.pop();
+        let problem = match current.map(|kv| decode(&kv)) {
             None => "is gone",
             Some(volume) if is_terminating(&volume) => "is being deleted",
             Some(volume) if is_taken(&volume) => "now belongs to another claim",
@@ -474,31 +520,22 @@ fn conflicts(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Result<Vec
             claim.name
         ));
     }
-    let custom = objects
+    Ok(warnings)
+}
+
+/// Warns of custom resources whose CustomResourceDefinition is gone.
+fn missing_definitions(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Result<Vec<String>, Error> {
+    let custom_resources: BTreeSet<_> = objects
         .iter()
-        .filter_map(|object| object.resource.split_once('/'));
-    let custom: BTreeMap<_, _> = custom
+        .filter_map(|object| object.resource.split_once('/'))
         .filter(|(group, _)| group.contains('.'))
-        .map(|kind| (kind, ()))
         .collect();
-    for (group, plural) in custom.into_keys() {
-        if get(format!(
-            "apiextensions.k8s.io/customresourcedefinitions/{plural}.{group}"
-        ))?
-        .is_none()
-        {
+    let mut warnings = Vec::new();
+    for (group, plural) in custom_resources {
+        let key = format!("{root}apiextensions.k8s.io/customresourcedefinitions/{plural}.{group}");
+        if reader.present(keys::only(key.as_bytes(), keys::NOW))?.is_empty() {
             warnings.push(format!("The definition of {plural}.{group} is gone. Those objects stay invisible until you install it again."));
         }
-    }
-    let unreadable = of(SERVICES)
-        .chain(of(CLAIMS))
-        .filter(|object| object.fields.is_null())
-        .count();
-    if unreadable > 0 {
-        warnings.push(format!(
-            "We couldn't check {} for reused node ports and lost volumes, because Services or claims are encrypted.",
-            count(unreadable, "object")
-        ));
     }
     Ok(warnings)
 }

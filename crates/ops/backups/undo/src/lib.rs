@@ -57,7 +57,7 @@ fn resolve(reader: &mut Reader<'_>, moment: &Moment) -> Result<i64, Error> {
         Moment::Before(revision) => Ok(revision.0 - 1),
         Moment::Time(_) | Moment::Latest => reader.revision_at(moment),
         Moment::BeforeChange(_) if reader.options.is_foreign => reader.revision_at(moment),
-        Moment::BeforeChange(key) => match reader.present(keys::only(key, 0))?.pop() {
+        Moment::BeforeChange(key) => match reader.present(keys::only(key, keys::NOW))?.pop() {
             Some(kv) => Ok(kv.mod_revision - 1),
             None => Ok(reader.last_deletion_of(key)?.before),
         },

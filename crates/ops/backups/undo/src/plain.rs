@@ -22,12 +22,12 @@ pub(crate) fn plan(reader: &mut Reader<'_>, revision: Option<i64>) -> Result<Und
         Changed::Keep => false,
     };
     let mut plan = Plan::default();
-    let mut earlier = Vec::new();
+    let mut deletions = Vec::new();
     let (revision, deleted) = match revision {
         Some(revision) => (revision, None),
         None => {
-            earlier = reader.deletions(&options.keys.now())?;
-            let last = earlier.last().ok_or_else(|| no_deletion(reader))?;
+            deletions = reader.deletions(&options.keys.now())?;
+            let last = deletions.last().ok_or_else(|| no_deletion(reader))?;
             if let searched @ Searched::SinceCompaction { .. } = &reader.searched {
                 plan.warnings
                     .push(format!("We found no deletion that can be undone{searched}."));
@@ -44,7 +44,7 @@ pub(crate) fn plan(reader: &mut Reader<'_>, revision: Option<i64>) -> Result<Und
     }
     let present = by_key(reader.present(options.keys.now())?);
     let known: BTreeSet<&Bytes> = past.iter().map(|kv| &kv.key).chain(present.keys()).collect();
-    plan.notes.extend(advise_on_earlier(&earlier, &known));
+    plan.notes.extend(advise_on_earlier(&deletions, &known));
     let past = kubernetes::revive(reader, &mut plan, past, &present)?;
     reader.add_steps(&mut plan, past, present, overwrites)?;
     Ok(Undo {
@@ -58,9 +58,11 @@ pub(crate) fn plan(reader: &mut Reader<'_>, revision: Option<i64>) -> Result<Und
 /// Points out keys that were deleted before the last of `deletions`, as happens when a script deletes keys one by one.
 /// `known` are the keys that exist, or that the plan covers.
 fn advise_on_earlier(deletions: &[Deletion], known: &BTreeSet<&Bytes>) -> Vec<String> {
+    // The missing keys that going back to the revision `before` would restore too (`near`), and the others (`far`).
     let mut near = BTreeSet::new();
     let mut far = BTreeSet::new();
     let mut before = 0;
+    // The last known write to any key of the later deletions.
     let mut written = None;
     for deletion in deletions.iter().rev() {
         // An older state lacks the last values of the keys that were deleted later, so one command can't restore both.

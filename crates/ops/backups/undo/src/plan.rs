@@ -161,8 +161,8 @@ fn write_together(member: &Connection<'_>, steps: &mut [Step]) -> Result<bool, E
         response => response?,
     };
     for (step, result) in steps.iter_mut().zip(response.responses) {
-        step.outcome =
-            outcome(matches!(result.response, Some(Response::ResponseTxn(inner)) if inner.succeeded));
+        let was_unchanged = matches!(result.response, Some(Response::ResponseTxn(inner)) if inner.succeeded);
+        step.outcome = outcome(was_unchanged);
     }
     Ok(true)
 }
@@ -203,6 +203,8 @@ impl Step {
         }
     }
 
+    /// Makes this change in a transaction of its own.
+    ///
     /// A value that only just fits into a plain put leaves no room for the condition. It is skipped all the same, because
     /// without the condition we could overwrite another client's write.
     fn write_alone(&self, member: &Connection<'_>) -> Result<Outcome, Error> {

@@ -72,6 +72,7 @@ impl<'a> Reader<'a> {
         self.host.connect(&self.options.endpoint).map_err(Error::Connect)
     }
 
+    /// The backups, which are opened on first use.
     pub(crate) fn backups(&mut self) -> Result<&dyn Backups, HostError> {
         let backups = match self.backups.take() {
             Some(backups) => backups,
@@ -80,7 +81,7 @@ impl<'a> Reader<'a> {
         Ok(&**self.backups.insert(backups))
     }
 
-    /// Reads a range from the cluster.
+    /// Reads a range from the cluster, at the request's revision. Unlike [`Reader::read`], this never uses the backups.
     pub(crate) fn present(&self, request: pb::RangeRequest) -> Result<Vec<KeyValue>, Error> {
         self.live(request, None)
     }
@@ -119,7 +120,7 @@ impl<'a> Reader<'a> {
         Ok(kvs)
     }
 
-    /// Reads a range as it was at the request's revision.
+    /// Reads a range as it was at the request's revision, from the cluster if it has that revision, or else from the backups.
     pub(crate) fn read(
         &mut self,
         request: pb::RangeRequest,
@@ -181,7 +182,7 @@ impl<'a> Reader<'a> {
                 }
             })
         };
-        let revision = match sample(keys::under(&[], 0)) {
+        let revision = match sample(keys::under(&[], keys::NOW)) {
             Err(Error::Status(status)) if status == PERMISSION_DENIED => sample(self.options.keys.now())?,
             revision => revision?,
         };
@@ -237,6 +238,7 @@ impl<'a> Reader<'a> {
         for old in past {
             let now = present.remove(&old.key);
             let skip = match (&now, obstacle(&old, now.as_ref())) {
+                // `Plan::put` counts this key as unchanged.
                 (Some(now), _) if is_same(&old, now) => None,
                 (_, Some(skip)) => Some(skip),
                 _ if !self.is_alive(LeaseId(old.lease)) => Some(Skip::LeaseEnded),

@@ -54,7 +54,7 @@ pub fn obstacle(old: &KeyValue, now: Option<&KeyValue>) -> Option<Skip> {
     match now {
         _ if is_locked(old, now) => Some(Skip::Lock),
         // Many libraries use a single key as a lock, which has the lease of its current holder.
-        Some(now) if old.lease != 0 && ![0, old.lease].contains(&now.lease) => Some(Skip::OtherLease),
+        Some(now) if old.lease != 0 && now.lease != 0 && now.lease != old.lease => Some(Skip::OtherLease),
         _ if is_doomed(old) && !now.is_some_and(is_doomed) => Some(Skip::Terminating),
         _ => None,
     }

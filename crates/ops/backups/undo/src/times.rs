@@ -76,8 +76,8 @@ impl Reader<'_> {
 
     /// Calls [`Host::ask_times`](crate::Host::ask_times), but only trusts an endpoint that is in our member's cluster.
     fn ask(&self, endpoint: &str, name: &str, number: i64) -> Option<serde_json::Value> {
-        // This read makes the member catch up.
         let member = self.host.connect(endpoint).ok()?;
+        // This read makes the member catch up.
         member.newest_revision(&self.options.keys.now()).ok()?;
         let response = self.host.ask_times(endpoint, name, number)?;
         self.is_in_our_cluster(endpoint).then_some(response)

@@ -150,7 +150,7 @@ pub struct Repair<'a> {
     pub cluster_id: ClusterId,
     /// The other members, voters first.
     others: Vec<Member>,
-    /// Whether there are none, not even with an unknown address.
+    /// Whether this is the only member. `others` can't tell, because it leaves out members without a known address.
     is_alone: bool,
     /// The last entry that the WAL knows to be committed.
     committed: (LogIndex, Term),
@@ -170,14 +170,20 @@ pub struct Repair<'a> {
 /// been interrupted, since a volume that isn't mounted would look the same.
 pub fn find_damage(dirs: &Directories) -> Option<String> {
     match local::open(dirs, &dirs.data_file()) {
-        Ok(Some(db)) if db.check().is_empty() => {
+        Ok(Some(db)) => {
+            // The check reads every page, and `db` remembers the first damaged one.
+            if !db.check().is_empty() {
+                return db.damage().map(|damage| damage.to_string());
+            }
             let (index, _) = schema::consistent_index(&db.snapshot()).ok()?;
-            (index < Log::read(dirs).ok()?.snapshot.index)
-                .then(|| format!("the data file has lost the entries after {index}"))
+            let snapshot_index = Log::read(dirs).ok()?.snapshot.index;
+            (index < snapshot_index).then(|| format!("the data file has lost the entries after {index}"))
         }
-        Ok(Some(db)) => db.damage().map(|damage| damage.to_string()),
         Ok(None) if dirs.exists(&dirs.data_file()).ok()? => Some("the data file is empty".to_owned()),
-        Ok(None) => (dirs.received_base().ok()?).map(|_| "the data file is missing".to_owned()),
+        Ok(None) => {
+            let is_interrupted = dirs.received_base().ok()?.is_some();
+            is_interrupted.then(|| "the data file is missing".to_owned())
+        }
         Err(Error::Pages(error)) if error.is_damage() => Some(error.to_string()),
         Err(_) => None,
     }
@@ -203,7 +209,8 @@ pub fn recent_repairs(dirs: &Directories, unix_ms: u64) -> Result<usize, Error> 
     let repairs = copies
         .iter()
         .filter(|copy| matches!(copy.reason, aside::Reason::Repair | aside::Reason::Damaged));
-    Ok(repairs.filter(|copy| copy.time.as_ref() >= Some(&since)).count())
+    let times = repairs.filter_map(|copy| copy.time.as_deref());
+    Ok(times.filter(|time| *time >= since.as_str()).count())
 }
 
 /// Refuses a member that has already repaired itself `repairs_max` times in the day before `unix_ms`.
@@ -342,7 +349,7 @@ pub(crate) fn install(
     dirs.replace_data_file(&base, reason, unix_ms)
 }
 
-/// Removes a copy after a trial, unless it was there before.
+/// Removes a copy after a trial, unless it is a received snapshot, which was there before.
 pub(crate) fn discard(dirs: &Directories, copy: &Path) {
     if !copy.to_string_lossy().ends_with(".snap.db") {
         drop(dirs.disk.remove_file(copy));
@@ -410,7 +417,7 @@ impl<'a> Repair<'a> {
     }
 
     /// Asks every other member, and checks that one of them, the WAL or the backups could replace the data file `rows`,
-    /// which must be no newer than this value. Changes nothing. A running member must not stop without this, because it
+    /// which must be no newer than this `Repair`. Changes nothing. A running member must not stop without this, because it
     /// may not be able to start again.
     pub fn check_source(mut self, sources: &mut dyn Sources, rows: &bbolt::Snapshot) -> Result<(), Obstacle> {
         self.live = Some(rows.clone());
@@ -481,11 +488,12 @@ impl<'a> Repair<'a> {
             Ok(path) => return Ok(GoodCopy::new("its own WAL", &path)),
             Err(obstacle) => vec![obstacle],
         };
-        // An older one would need a replay, which would change it.
-        if let Some(path) = self.dirs.received_base()?
-            && Some(end_of(self.dirs, &path)?.0) >= self.applied
-        {
-            return Ok(GoodCopy::new(path.display(), &path));
+        if let Some(path) = self.dirs.received_base()? {
+            let (end, _) = end_of(self.dirs, &path)?;
+            // A received copy that is older than the damaged file would need a replay, which would change the copy.
+            if self.applied.is_none_or(|applied| end >= applied) {
+                return Ok(GoodCopy::new(path.display(), &path));
+            }
         }
         for member in &self.others {
             match self.fetch(member, sources) {
@@ -514,14 +522,14 @@ impl<'a> Repair<'a> {
             let text = "its WAL doesn't reach back to the start of the cluster";
             return Err(Obstacle::lasting(text));
         }
-        let path = self.scratch();
+        let path = self.clear_scratch_file();
         self.catch_up(&path, LogIndex::ZERO)
             .map_err(|obstacle| obstacle.of("its WAL"))?;
         Ok(path)
     }
 
-    /// The path for a file that we build. A start removes it, should we crash.
-    fn scratch(&self) -> PathBuf {
+    /// Frees and returns the path for a file that we build. A start removes that file, should we crash.
+    fn clear_scratch_file(&self) -> PathBuf {
         // A member that is waiting for a good copy may be building one too.
         let extension = match self.operator {
             Some(_) => "tmp.replayed",

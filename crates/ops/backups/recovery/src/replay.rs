@@ -57,9 +57,11 @@ impl Expected {
     /// Checks the revision of a copy, which may only be higher if the copy has applied more entries.
     fn check_revision(&self, revision: Revision, is_ahead: bool) -> Result<(), Error> {
         match self.revision {
-            Some(wanted) if revision < wanted || revision > wanted && !is_ahead => Err(Error::Contradiction(
-                format!("it leads to revision {revision}, but the damaged file has {wanted}"),
-            )),
+            Some(wanted) if revision < wanted || (revision > wanted && !is_ahead) => {
+                Err(Error::Contradiction(format!(
+                    "it leads to revision {revision}, but the damaged file has {wanted}"
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -137,6 +139,7 @@ pub(crate) fn catch_up(
     let last = log.last_up_to(expected.applied.unwrap_or(log.commit));
     let (last_index, _) = last;
     if end >= last_index && end > LogIndex::ZERO {
+        // The copy needs no replay, so we only compare it.
         if let Some(damaged) = damaged
             && let Some(applied) = expected.applied
             && applied <= end
@@ -171,6 +174,7 @@ pub(crate) fn catch_up(
         if damaged.has_checksums() || !uncertain.requests.is_empty() {
             let replayed = replayer.flush().map_err(Error::Replay)?;
             let unreadable = compare(&replayed, damaged, false)?;
+            // Wherever the damaged file is readable, it has just confirmed the outcome.
             uncertain
                 .requests
                 .retain(|revision, _| unreadable.iter().any(|range| range.contains(revision)));
@@ -197,6 +201,7 @@ fn replay(
     learners_max: usize,
 ) -> Result<Uncertain, Error> {
     let mut uncertain = Uncertain {
+        // This first call turns the collection on.
         requests: replayer.collect_doubts().requests,
         learner: None,
     };
@@ -277,16 +282,23 @@ fn compare_names(copy: &Snapshot, damaged: &Snapshot) -> Result<(), Error> {
 /// Walks through the revisions of both files in order. See [`compare`].
 fn compare_keys(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Range<Revision>>, Error> {
     let cursor = |rows: &Snapshot| rows.cursor(schema::KEY.as_bytes(), Wait::Block);
-    let in_copy = schema::compactions(copy)?;
-    let in_damaged = schema::compactions(damaged)?;
+    let copy_compactions = schema::compactions(copy)?;
+    let damaged_compactions = schema::compactions(damaged)?;
     // Only a compaction explains why a row is in just one of the files: either that file hasn't finished it, or the row is a
     // tombstone, which some releases keep.
     let is_left_over = |key: RevKey, is_in_copy: bool| {
         let (finished, scheduled) = match is_in_copy {
-            true => (in_copy.finished, in_damaged.scheduled),
-            false => (in_damaged.finished, in_damaged.scheduled.max(in_copy.scheduled)),
+            true => (copy_compactions.finished, damaged_compactions.scheduled),
+            false => (
+                damaged_compactions.finished,
+                damaged_compactions.scheduled.max(copy_compactions.scheduled),
+            ),
         };
-        Some(key.rev.main) <= scheduled && (key.tombstone || finished < scheduled)
+        let Some(scheduled) = scheduled else {
+            return false;
+        };
+        let is_unfinished = finished.is_none_or(|finished| finished < scheduled);
+        key.rev.main <= scheduled && (key.tombstone || is_unfinished)
     };
     let mut copy_cursor = cursor(copy)?;
     let mut damaged_cursor = cursor(damaged).ok();

@@ -230,10 +230,10 @@ pub fn copy_content<E: From<Error>>(
     let of_source = &Error::at(source);
     let size = from.metadata().map_err(of_source)?.len();
     let has_digest = has_digest(size);
-    let content = if has_digest { size - DIGEST_BYTES } else { size };
+    let content_bytes = if has_digest { size - DIGEST_BYTES } else { size };
     let mut digest = Sha256::new();
     let mut buffer = vec![0; COPY_BYTES];
-    let mut left = content;
+    let mut left = content_bytes;
     while left > 0 {
         let want = usize::try_from(left).unwrap_or(COPY_BYTES).min(COPY_BYTES);
         from.read_exact(&mut buffer[..want]).map_err(of_source)?;
@@ -242,7 +242,7 @@ pub fn copy_content<E: From<Error>>(
             digest.update(&buffer[..want]);
         }
         left -= want as u64;
-        progress(content - left, content);
+        progress(content_bytes - left, content_bytes);
     }
     if has_digest && !skip_check {
         let mut expected = [0; DIGEST_BYTES as usize];

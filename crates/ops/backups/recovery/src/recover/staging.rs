@@ -193,10 +193,11 @@ impl Recovery<'_> {
         let file = SnapshotFile::open(from, &std::env::temp_dir())?;
         let bytes = file.path.metadata().map_err(Error::at(from))?.len();
         self.check_room(bytes)?;
-        let mut before = 0;
-        copy_verified(&file.path, to, !has_digest(bytes), &mut |done, total| {
-            self.progress("reading", done - before, total);
-            before = done;
+        let skip_check = !has_digest(bytes);
+        let mut reported = 0;
+        copy_verified(&file.path, to, skip_check, &mut |done, total| {
+            self.progress("reading", done - reported, total);
+            reported = done;
         })
     }
 
@@ -253,6 +254,7 @@ impl Recovery<'_> {
             self.set_owner(&dir)?;
         }
         dirs.commit(aside::Reason::Recovery, unix_ms())?;
+        // Closing the old data file unlocks it.
         self.seen.local.db = None;
         thread::sleep(LOCK_PAUSE);
         Ok(())

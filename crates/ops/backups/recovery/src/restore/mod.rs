@@ -103,11 +103,14 @@ impl Plan {
             membership,
             options,
         };
-        // Creating a WAL empties its directory.
-        if let Some(path) = plan.wal_in_member()
-            && (Path::new("snap").starts_with(&path) || path.iter().any(|part| part == ".."))
-        {
-            return Err(Error::WalDirShared);
+        // Creating a WAL empties its directory, so that directory must not contain the data file.
+        if let Some(path) = plan.wal_in_member() {
+            let is_member_dir = path.as_os_str().is_empty();
+            let is_snap_dir = path.as_path() == Path::new("snap");
+            let may_lead_anywhere = path.iter().any(|part| part == "..");
+            if is_member_dir || is_snap_dir || may_lead_anywhere {
+                return Err(Error::WalDirShared);
+            }
         }
         plan.check_source(&plan.options.snapshot)?;
         Ok(plan)
@@ -116,7 +119,7 @@ impl Plan {
     /// Creates the member's files.
     pub fn run(&self, on_event: &mut dyn FnMut(Event<'_>)) -> Result<(), Error> {
         let had_dir = self.data_dir.exists();
-        let is_repeated = Unfinished::is_in(&self.data_dir);
+        let follows_killed_restore = Unfinished::is_in(&self.data_dir);
         let member_dir = self.data_dir.join("member");
         let new_member_dir = owner::first_missing(&member_dir);
         let new_wal_dir = owner::first_missing(&self.wal_dir);
@@ -132,7 +135,8 @@ impl Plan {
         if written.is_err() {
             // Leave things as we found them. After a killed restore, that means that no server can start.
             self.remove_made(&unfinished);
-            if !is_repeated {
+            if !follows_killed_restore {
+                // `member` is still the placeholder file that `Unfinished::claim` has created.
                 let _ = fs::remove_file(&member_dir);
             }
             if !had_dir {
@@ -160,14 +164,18 @@ impl Plan {
         // The other members may be restored from other snapshots.
         db.withdraw_confirmation();
         let membership = self.replace_members(&db, on_event)?;
-        let inside = self.wal_in_member().map(|path| unfinished.staged.join(path));
-        let staged = inside.clone().unwrap_or_else(|| self.staged_wal_dir());
+        // A WAL inside `member` moves into place along with it, while a separate WAL needs its own rename.
+        let wal_in_member = self.wal_in_member();
+        let staged_wal = match &wal_in_member {
+            Some(path) => unfinished.staged.join(path),
+            None => self.staged_wal_dir(),
+        };
         let of_wal = &Error::at(&self.wal_dir);
-        disk::create_dir_synced(&**disk, &disk::parent(&staged)).map_err(of_wal)?;
-        new_cluster::write_wal(disk, &membership, self.own_id, &staged, &snap_dir)?;
-        match inside {
+        disk::create_dir_synced(&**disk, &disk::parent(&staged_wal)).map_err(of_wal)?;
+        new_cluster::write_wal(disk, &membership, self.own_id, &staged_wal, &snap_dir)?;
+        match wal_in_member {
             Some(_) => Ok(()),
-            None => unfinished.publish_wal(&staged, &self.wal_dir).map_err(of_wal),
+            None => unfinished.publish_wal(&staged_wal, &self.wal_dir).map_err(of_wal),
         }
     }
 
@@ -184,11 +192,14 @@ impl Plan {
         )?;
         let db = Db::open(&RealDisk::shared(), &db_path, bbolt::Options::default())
             .map_err(|error| Error::DamagedSnapshot(options.snapshot.clone(), Box::new(error)))?;
-        if options.skip_hash_check
-            && db.snapshot().has_checksums()
-            && let Some(damage) = db.check().first().and(db.damage())
-        {
-            return Err(Error::WrongChecksum(options.snapshot.clone(), Box::new(damage)));
+        if options.skip_hash_check && db.snapshot().has_checksums() {
+            // The check reads every page, and `db` remembers the first damaged one.
+            let violations = db.check();
+            if !violations.is_empty()
+                && let Some(damage) = db.damage()
+            {
+                return Err(Error::WrongChecksum(options.snapshot.clone(), Box::new(damage)));
+            }
         }
         Ok(db)
     }
@@ -251,6 +262,7 @@ impl Plan {
 
     /// Where a separate WAL is written before it is renamed to `wal_dir`.
     fn staged_wal_dir(&self) -> PathBuf {
+        // `components` drops a trailing slash, so that the suffix becomes part of the directory name.
         let mut path = self.wal_dir.components().as_path().as_os_str().to_owned();
         path.push(format!(".{RESTORE_STAGING}"));
         path.into()

@@ -1,6 +1,6 @@
 //! Keeps servers away from a data directory until `snapshot restore` has finished with it.
 //!
-//! While a restore runs, `member` is a plain file, and the real directory is built next to it. Neither etcd nor
+//! While a restore runs, `member` is a placeholder file, and the real directory is built next to it. Neither etcd nor
 //! any version of Mainstay can start on that, whatever its flags are, and a script that looks for the directory
 //! `member` repeats the restore. The last step swaps the two. The data directory itself is never renamed, because it
 //! may be a mount point.
@@ -16,7 +16,7 @@ use types::Term;
 
 use crate::exchange::RESTORE_STAGING;
 
-/// The content of the file. Just before a separate WAL directory appears, its path is appended.
+/// The content of the placeholder. Just before a separate WAL directory appears, its path is appended.
 const NOTICE: &[u8] = b"'snapshot restore' has not finished with this directory. Run it again.\n";
 const CONTENT_BYTES_MAX: usize = 8192;
 
@@ -29,8 +29,9 @@ pub(crate) struct Unfinished {
     pub(super) staged: PathBuf,
 }
 
-/// If a restore into `data_dir` is running or was killed, returns what follows its notice.
-fn note(data_dir: &Path) -> Option<Vec<u8>> {
+/// If a restore into `data_dir` is running or was killed, returns the path after its notice. That path is empty unless the
+/// restore has got as far as publishing a separate WAL directory.
+fn noted_wal_dir(data_dir: &Path) -> Option<Vec<u8>> {
     let mut bytes = vec![0; CONTENT_BYTES_MAX];
     let placeholder = RealDisk.open(&data_dir.join("member"), Open::Read);
     match placeholder.and_then(|file| file.read_at(&mut bytes, 0)) {
@@ -48,12 +49,13 @@ fn note(data_dir: &Path) -> Option<Vec<u8>> {
 impl Unfinished {
     /// Whether a restore into `data_dir` is running or was killed.
     pub(crate) fn is_in(data_dir: &Path) -> bool {
-        note(data_dir).is_some()
+        noted_wal_dir(data_dir).is_some()
     }
 
     /// Whether that restore has created `wal_dir`, and no member has used it since.
     pub(super) fn owns(data_dir: &Path, wal_dir: &Path) -> bool {
-        let is_noted = |path: PathBuf| note(data_dir).is_some_and(|note| note == path.as_os_str().as_bytes());
+        let is_noted =
+            |path: PathBuf| noted_wal_dir(data_dir).is_some_and(|noted| noted == path.as_os_str().as_bytes());
         std::path::absolute(wal_dir).is_ok_and(is_noted)
             && wal::check(&RealDisk, wal_dir).is_ok_and(|wal| wal.hard_state.term == Term(1))
     }

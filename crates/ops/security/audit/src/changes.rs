@@ -50,7 +50,7 @@ pub struct Page {
     pub error: Option<String>,
     /// The changes, newest first.
     pub rows: Vec<Row>,
-    /// Where to continue, unless this is the last page.
+    /// The revision and sub-revision before which to continue, unless this is the last page.
     pub next: Option<[i64; 2]>,
     /// The revision of the last compaction, if that may have removed changes from the period.
     pub compacted: Option<i64>,
@@ -90,10 +90,10 @@ pub fn difference(version: i64, old: Option<&Value>, new: Option<&Value>) -> Vec
     match (old, new) {
         (Some(old), Some(new)) if !old_text.is_empty() && !new_text.is_empty() => lines.compare(old, new),
         // Without the overwritten value, we can't tell which lines are new.
-        (None, _) if version > 1 => lines.add_value(' ', &new_text),
+        (None, _) if version > 1 => lines.add_lines(' ', &new_text),
         _ => {
-            lines.add_value('-', &old_text);
-            lines.add_value('+', &new_text);
+            lines.add_lines('-', &old_text);
+            lines.add_lines('+', &new_text);
         }
     }
     lines.shortened()
@@ -140,10 +140,10 @@ impl Lines {
         if text.is_empty() {
             self.0.push(format!("{sign} "));
         }
-        self.add_value(sign, text);
+        self.add_lines(sign, text);
     }
 
-    fn add_value(&mut self, sign: char, text: &str) {
+    fn add_lines(&mut self, sign: char, text: &str) {
         for line in text.lines() {
             let line = console_values::shorten(line, LINE_CHARS_MAX);
             self.0.push(format!("{sign} {line}"));

@@ -34,6 +34,7 @@ impl Times {
             self.text.truncate("2026-12-18T09:30:00.".len());
         }
         out.extend_from_slice(self.text.as_bytes());
+        // The three digits of the milliseconds.
         out.extend([100, 10, 1].map(|unit| b'0' + (unix_ms / unit % 10) as u8));
         out.push(b'Z');
     }
@@ -172,6 +173,7 @@ impl<'a> Line<'a> {
         }
     }
 
+    /// Adds an array of as many keys as the limits allow, unless there are none.
     pub fn list<'k>(&mut self, name: &str, keys: impl Iterator<Item = &'k [u8]>) {
         let mut keys = keys.take(KEYS_MAX).peekable();
         if keys.peek().is_some() {

@@ -24,9 +24,9 @@ use crate::record::{self, Call, Outcome};
 
 /// The most bytes that wait in memory.
 const QUEUE_BYTES_MAX: usize = 32 << 20;
-/// From this many on, the remaining room is reserved for changes.
+/// Once this many bytes wait, the remaining room is reserved for changes.
 const CROWDED_BYTES: usize = QUEUE_BYTES_MAX / 2;
-/// From this many on, successful calls count against their client's allowance too.
+/// Once this many bytes wait, successful calls count against their client's allowance too.
 const RATIONING_BYTES: usize = 8 << 20;
 /// The queue consists of chunks of about this size, each of which is written at once.
 const CHUNK_BYTES: usize = 128 << 10;
@@ -128,6 +128,7 @@ struct State {
     status: Status,
     /// When the output was given the lines that it is writing.
     writing_since: Option<Instant>,
+    /// Whether somebody waits for the writer, which then skips [`GATHERING`].
     is_urgent: bool,
     is_closed: bool,
 }
@@ -186,26 +187,27 @@ impl Log {
         let index = change.index();
         let state = &mut *lock(&self.state);
         if index <= state.seen {
-            // We can't have seen an entry that is newer than this process, so somebody has put another log in place.
-            if proposal
+            let is_replayed = proposal
                 .stamp
-                .is_none_or(|stamp| stamp.unix_ms <= self.started_ms)
-            {
+                .is_none_or(|stamp| stamp.unix_ms <= self.started_ms);
+            if is_replayed {
                 return;
             }
+            // We can't have seen an entry that is newer than this process, so somebody has replaced the raft log.
             state.queued = LogIndex::ZERO;
             state.synced = LogIndex::ZERO;
         }
         // A gap must come before this entry, and must not include it.
         state.seen = index - 1;
-        state.report_losses(self.clock);
+        state.report_missed_entries(self.clock);
         state.seen = index;
-        if state.queued + 1 < index || state.bytes >= QUEUE_BYTES_MAX {
+        let has_unreported_gap = state.queued + 1 < index;
+        if has_unreported_gap || state.bytes >= QUEUE_BYTES_MAX {
             state.status.lost_entries += 1;
             return;
         }
         state.queued = index;
-        let is_idle = state.bytes == 0;
+        let was_empty = state.bytes == 0;
         let author = match proposal.stamp {
             Some(stamp) if proposal.user.is_empty() => stamp.certificate,
             _ => proposal.user,
@@ -214,7 +216,7 @@ impl Log {
             let now = proposal.stamp.map_or_else(self.clock, |stamp| stamp.unix_ms);
             state.push(|out, times| record::change(out, times, change, proposal, now));
         }
-        if is_idle && state.bytes > 0 {
+        if was_empty && state.bytes > 0 {
             self.work_added.notify_one();
         }
     }
@@ -223,13 +225,13 @@ impl Log {
     pub fn skip_to(&self, index: LogIndex) {
         let state = &mut *lock(&self.state);
         state.seen = state.seen.max(index);
-        state.report_losses(self.clock);
+        state.report_missed_entries(self.clock);
         self.work_added.notify_one();
     }
 
     /// Whether a successful call to this method may get a line from [`Log::call`]. Entries have their own lines.
     pub fn wants(&self, method: Method) -> bool {
-        is_administrative(method) || self.settings.has_reads && is_read(method)
+        is_administrative(method) || (self.settings.has_reads && is_read(method))
     }
 
     /// Records a call. The caller selects those that are of interest, and we apply the filter and the limits.
@@ -245,21 +247,24 @@ impl Log {
         }
         let is_rationed = match call.outcome {
             Outcome::Done(_) => state.bytes >= RATIONING_BYTES,
-            // It may have taken effect all the same.
+            // A known user's administrative call is exempt, because it may have taken effect despite the failure.
             Outcome::Failed(_) => !is_administrative(call.method) || call.user.is_empty(),
             Outcome::Refused(_) => true,
         };
-        let client = is_rationed
-            .then(|| state.allowances.admit(call.user, call.address, now))
-            .flatten();
-        if state.bytes >= CROWDED_BYTES || (is_rationed && client.is_none()) {
+        let client_to_charge = if is_rationed {
+            state.allowances.admit(call.user, call.address, now)
+        } else {
+            None
+        };
+        let is_over_allowance = is_rationed && client_to_charge.is_none();
+        if state.bytes >= CROWDED_BYTES || is_over_allowance {
             state.unreported_calls += 1;
             state.status.lost_calls += 1;
             return;
         }
         let before = state.bytes;
         state.push(|out, times| record::call(out, times, call, now));
-        if let Some(client) = client {
+        if let Some(client) = client_to_charge {
             state.allowances.charge(&client, state.bytes - before);
         }
     }
@@ -378,7 +383,7 @@ impl Log {
     fn take_batch(&self, writer: &mut Writer) -> Batch {
         let mut state = self.gather();
         let now = (self.clock)();
-        state.report_losses(self.clock);
+        state.report_missed_entries(self.clock);
         let is_call_gap_due = state.is_closed || now.abs_diff(writer.last_call_gap_ms) >= CALL_GAP_EVERY_MS;
         if state.unreported_calls > 0 && !writer.is_failing && is_call_gap_due {
             let calls = std::mem::take(&mut state.unreported_calls);
@@ -441,9 +446,10 @@ impl State {
             || self.queued < self.seen
             || self.unreported_calls > 0
             || self.status.is_behind
-            || self.is_urgent && self.synced < self.seen
+            || (self.is_urgent && self.synced < self.seen)
     }
 
+    /// Lets `format` append lines to the last chunk, or to a new one if that is full.
     fn push(&mut self, format: impl FnOnce(&mut Vec<u8>, &mut Times)) {
         let mut chunk = (self.chunks.pop_if(|chunk| chunk.len() < CHUNK_BYTES)).unwrap_or_default();
         let before = chunk.len();
@@ -455,7 +461,7 @@ impl State {
     }
 
     /// Adds a line for the entries that we have missed, once there is plenty of room again.
-    fn report_losses(&mut self, clock: fn() -> u64) {
+    fn report_missed_entries(&mut self, clock: fn() -> u64) {
         if self.queued < self.seen && self.bytes < CROWDED_BYTES {
             let first = self.queued.0 + 1;
             let last = self.seen.0;

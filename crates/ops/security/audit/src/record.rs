@@ -86,9 +86,10 @@ pub(crate) fn change(
 ) {
     let is_membership = change.entry.kind == EntryKind::ConfChange;
     let method = method_of(proposal.field).filter(|method| !lists_alarms(*method, proposal.request));
-    // Even a stranger may send a transaction without keys.
-    let is_void = matches!(method, Some(Method::Txn | Method::DeleteRange)) && change.events.is_empty();
-    if change.is_refused || is_void || (method.is_none() && !is_membership) {
+    // These get no line if they have changed nothing, because even a stranger may send a transaction without keys.
+    let changed_nothing =
+        matches!(method, Some(Method::Txn | Method::DeleteRange)) && change.events.is_empty();
+    if change.is_refused || changed_nothing || (method.is_none() && !is_membership) {
         return;
     }
     let unix_ms = proposal.stamp.map_or(now, |stamp| stamp.unix_ms);
@@ -137,11 +138,15 @@ pub(crate) fn call(out: &mut Vec<u8>, times: &mut Times, call: &Call<'_>, now: u
         line.text("user", call.user.as_bytes()).address(call.address);
         add_subject(line);
         match call.outcome {
-            Outcome::Done(_) => line,
-            Outcome::Refused(why) => line.text("refused", why.as_bytes()),
-            Outcome::Failed(why) => line.text("error", why.as_bytes()),
+            Outcome::Done(_) => {}
+            Outcome::Refused(why) => {
+                line.text("refused", why.as_bytes());
+            }
+            Outcome::Failed(why) => {
+                line.text("error", why.as_bytes());
+            }
         }
-        .end();
+        line.end();
     };
     match (call.method, call.outcome) {
         (Method::Txn, Outcome::Done(response)) => {

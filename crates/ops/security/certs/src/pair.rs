@@ -11,7 +11,7 @@ use crate::x509::{self, Certificate, DAY_SECONDS};
 
 const AUTHORITY_DAYS: u16 = 3650;
 /// The longest lifetime that Apple's systems accept.
-const DAYS: u16 = 825;
+const LEAF_DAYS: u16 = 825;
 const RENEW_AFTER_DAYS: u16 = 365;
 
 /// A certificate and its private key.
@@ -42,7 +42,7 @@ impl Pair {
     pub fn issue(&self, common_name: &str, hosts: &[String], now: i64) -> Result<Pair, Error> {
         let issuer = Issuer::from_ca_cert_pem(&self.certificate, KeyPair::from_pem(&self.key)?)?;
         let key = x509::generate_key()?;
-        let mut params = x509::leaf_params(hosts, Kind::Member, now, DAYS)?;
+        let mut params = x509::leaf_params(hosts, Kind::Member, now, LEAF_DAYS)?;
         params.distinguished_name.push(DnType::CommonName, common_name);
         Ok(Pair {
             certificate: params.signed_by(&key, &issuer)?.pem(),
@@ -55,7 +55,7 @@ impl Pair {
         let Some(old) = Certificate::parse(&self.certificate) else {
             return false;
         };
-        let renew_at = old.expiry - i64::from(DAYS - RENEW_AFTER_DAYS) * DAY_SECONDS;
+        let renew_at = old.expiry - i64::from(LEAF_DAYS - RENEW_AFTER_DAYS) * DAY_SECONDS;
         now < renew_at && old.common_name == common_name && normalized(&old.hosts) == normalized(hosts)
     }
 }

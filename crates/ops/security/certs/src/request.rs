@@ -97,14 +97,14 @@ impl Request {
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "._-:@".contains(c))
             && !["ca", "ca.crt", "ca.key", MEMBER_COMMON_NAME].contains(&name);
-        let request = Request {
+        if !is_valid {
+            return Err(Error::Name(name.to_owned()));
+        }
+        Ok(Request {
             name: name.to_owned(),
             kind,
             hosts: Vec::new(),
-        };
-        is_valid
-            .then_some(request)
-            .ok_or_else(|| Error::Name(name.to_owned()))
+        })
     }
 
     pub(crate) fn common_name(&self) -> Option<&str> {
@@ -122,10 +122,13 @@ impl Request {
 pub fn parse_named_hosts<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Vec<(String, Vec<String>)> {
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for argument in arguments {
-        let mut current = None;
+        let mut preceding_name = None;
         for word in argument.split(',').map(str::trim) {
-            let (name, host) = match (word.split_once('='), current) {
-                (Some((name, host)), _) => (*current.insert(name), Some(host)),
+            let (name, host) = match (word.split_once('='), preceding_name) {
+                (Some((name, host)), _) => {
+                    preceding_name = Some(name);
+                    (name, Some(host))
+                }
                 (None, Some(name)) => (name, Some(word)),
                 (None, None) => (word, None),
             };
@@ -145,6 +148,7 @@ fn parse_host(text: &str) -> Option<String> {
         .strip_prefix("https://")
         .or_else(|| text.strip_prefix("http://"));
     let text = url.map_or(text, |rest| rest.trim_end_matches('/'));
+    // Drop the port, without mistaking the last group of a bare IPv6 address for one.
     let host = match text.rsplit_once(':') {
         Some((host, port)) if text.parse::<IpAddr>().is_err() && port.parse::<u16>().is_ok() => host,
         _ => text,

@@ -37,7 +37,10 @@ impl Node {
     /// Parses JSON. Returns `None` if it is invalid, or if an upper estimate of its number of nodes exceeds
     /// `NODES_MAX`.
     pub(crate) fn from_json(bytes: &[u8]) -> Option<Node> {
-        (json_nodes_max(bytes) <= NODES_MAX).then(|| serde_json::from_slice(bytes).ok())?
+        if json_nodes_max(bytes) > NODES_MAX {
+            return None;
+        }
+        serde_json::from_slice(bytes).ok()
     }
 
     /// Creates a masked node. It is displayed as the text in `before`, followed by a placeholder that reveals only the
@@ -109,7 +112,9 @@ impl Node {
                 indent + sizes.sum::<usize>()
             }
             Node::Text(text) | Node::Masked(Masked { shown: text, .. }) => {
-                text::escaped_bytes(text) + (text.matches('\n').count() * indent).min(4 * text.len())
+                // YAML's block style indents every line, but we only use it if that adds at most four times the text.
+                let indentation = (text.matches('\n').count() * indent).min(4 * text.len());
+                text::escaped_bytes(text) + indentation
             }
             _ => 0,
         };

@@ -14,6 +14,15 @@ use crate::text;
 /// The first bytes of an object (Kubernetes: apimachinery/pkg/runtime/serializer/protobuf).
 pub(crate) const MAGIC: &[u8] = b"k8s\0";
 
+/// A message name that the schema lacks, so that all fields are unknown.
+const UNKNOWN_MESSAGE: &str = "";
+
+// Protobuf's wire types, which are the low three bits of a tag.
+const VARINT: u64 = 0;
+const FIXED_64: u64 = 1;
+const LENGTH_DELIMITED: u64 = 2;
+const FIXED_32: u64 = 5;
+
 /// Decodes a Kubernetes object, and also returns whether we know its kind. Unknown fields are named by their field
 /// numbers. Returns `None` if the object is damaged or too large.
 pub(crate) fn decode(bytes: &[u8]) -> Option<(Node, bool)> {
@@ -25,7 +34,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<(Node, bool)> {
     let api_version = single(&names, 1)?.text()?;
     let kind = single(&names, 2)?.text()?;
     let message = schema::message_of(&api_version, &kind);
-    let mut fields = decoder.message(message.unwrap_or(""), single(&envelope, 2)?.bytes()?, 0)?;
+    let object = single(&envelope, 2)?.bytes()?;
+    let mut fields = decoder.message(message.unwrap_or(UNKNOWN_MESSAGE), object, 0)?;
     fields.insert(0, ("kind".to_string(), Node::Text(kind)));
     fields.insert(0, ("apiVersion".to_string(), Node::Text(api_version)));
     Some((Node::Map(fields), message.is_some()))
@@ -66,6 +76,7 @@ struct Decoder {
 }
 
 impl Decoder {
+    /// Counts one field against the limit, or returns `None` if the object has too many.
     fn spend(&mut self) -> Option<()> {
         self.fields_left = self.fields_left.checked_sub(1)?;
         Some(())
@@ -78,19 +89,21 @@ impl Decoder {
             self.spend()?;
             let tag = decode_varint(&mut rest).ok()?;
             let wire = match tag & 7 {
-                0 => Wire::Int(decode_varint(&mut rest).ok()? as i64),
-                1 => Wire::Bytes(rest.split_off(..8)?),
-                2 => {
+                VARINT => Wire::Int(decode_varint(&mut rest).ok()? as i64),
+                FIXED_64 => Wire::Bytes(rest.split_off(..8)?),
+                LENGTH_DELIMITED => {
                     let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
                     Wire::Bytes(rest.split_off(..len)?)
                 }
-                5 => Wire::Bytes(rest.split_off(..4)?),
+                FIXED_32 => Wire::Bytes(rest.split_off(..4)?),
                 _ => return None,
             };
-            if tag >> 3 < fields.last().map_or(1, |last| last.0) {
+            let number = tag >> 3;
+            let number_min = fields.last().map_or(1, |(previous, _)| *previous);
+            if number < number_min {
                 return None;
             }
-            fields.push((tag >> 3, wire));
+            fields.push((number, wire));
         }
         Some(fields)
     }
@@ -129,6 +142,7 @@ impl Decoder {
         Some(fields)
     }
 
+    /// Decodes a known field from `group`, which holds all its occurrences.
     fn field(&mut self, field: &Field, group: &[(u64, Wire<'_>)], depth: usize) -> Option<Node> {
         if field.is_list {
             let items = group
@@ -174,6 +188,7 @@ impl Decoder {
                 Some(Node::Text(text::timestamp(int(1)?)?.replace('Z', &fraction)))
             }
             "quantity" => single(&fields, 1)?.text().map(Node::Text),
+            // Field 1 says whether the value is the number in field 2 or the string in field 3.
             "intorstring" if int(1)? == 0 => Some(Node::Number(int(2)?.into())),
             "intorstring" => single(&fields, 3)?.text().map(Node::Text),
             _ => {
@@ -195,7 +210,7 @@ impl Decoder {
         // Bytes that look like text starting with a line feed may really be a nested message. A line feed (0x0a) is
         // also the protobuf tag of a string in field 1.
         if text.is_none_or(|text| text.starts_with('\n'))
-            && let Some(fields) = self.message("", bytes, depth + 1)
+            && let Some(fields) = self.message(UNKNOWN_MESSAGE, bytes, depth + 1)
         {
             return Node::Map(fields);
         }

@@ -26,11 +26,14 @@ const NAMES: [&str; 8] = [
     "memory_bytes",
     "errors",
 ];
+// Positions in `NAMES`.
+const WRITES: usize = 0;
+const READS: usize = 1;
 const USED_BYTES: usize = 2;
 const WATCHERS: usize = 5;
 const ERRORS: usize = 7;
 /// The series that are rates per second, which are averaged when points are combined. The others keep their maximum.
-const RATES: [usize; 3] = [0, 1, ERRORS];
+const RATES: [usize; 3] = [WRITES, READS, ERRORS];
 
 /// The number of samples over which we measure growth, which comes to six minutes. The used size peaks before each
 /// compaction, and Kubernetes compacts every five minutes. Each span therefore includes a peak, which we can compare
@@ -123,10 +126,15 @@ impl Series {
     /// with every sample, until its time is over.
     fn update_longer_periods(&mut self, at_ms: u64) {
         for period in [Period::Day, Period::TwoWeeks] {
-            let fine = &self.points[0];
-            let older = fine.partition_point(|(at, _)| *at < period.round_down(at_ms));
-            self.push(period, at_ms, self.summary(0, fine.len() - older));
+            let samples = self.samples();
+            let older = samples.partition_point(|(at, _)| *at < period.round_down(at_ms));
+            self.push(period, at_ms, self.summary(0, samples.len() - older));
         }
+    }
+
+    /// The points of the finest resolution.
+    fn samples(&self) -> &VecDeque<(u64, Values)> {
+        &self.points[Period::Hour as usize]
     }
 
     fn push(&mut self, period: Period, at_ms: u64, values: Values) {
@@ -144,7 +152,7 @@ impl Series {
     fn summary(&self, skipped: usize, steps: usize) -> Values {
         let mut summary = MISSING;
         RATES.into_iter().for_each(|column| summary[column] = 0.0);
-        for (_, values) in self.points[0].iter().rev().skip(skipped).take(steps) {
+        for (_, values) in self.samples().iter().rev().skip(skipped).take(steps) {
             for (column, value) in values.iter().enumerate() {
                 match RATES.contains(&column) {
                     true => summary[column] += value / steps as f64,
@@ -161,7 +169,7 @@ impl Series {
         let [new, middle, old] =
             [0, 1, 2].map(|span| self.summary(span * GROWTH_STEPS, GROWTH_STEPS)[USED_BYTES]);
         let seconds = GROWTH_STEPS as f64 * STEP_MS as f64 / 1e3;
-        (self.points[0].len() >= 3 * GROWTH_STEPS).then(|| (new - middle).min(middle - old) / seconds)
+        (self.samples().len() >= 3 * GROWTH_STEPS).then(|| (new - middle).min(middle - old) / seconds)
     }
 
     pub fn report(&self, period: Period, now_ms: u64) -> Report {
@@ -181,18 +189,20 @@ impl Series {
         // Move the points by whole steps if the other member's clock differs from ours.
         let step = i128::from(period.step_ms());
         let shift = (i128::from(received_ms) - i128::from(report.now_ms) + step / 2).div_euclid(step) * step;
-        let known_until = self.points[0].back().map(|(at_ms, _)| *at_ms);
+        let known_until = self.samples().back().map(|(at_ms, _)| *at_ms);
         for (position, (at_ms, values)) in report.points.iter().take(period.points_max()).enumerate() {
             let at_ms = u64::try_from(i128::from(*at_ms) + shift).ok();
             if let Some(at_ms) = at_ms.filter(|at_ms| *at_ms <= received_ms + period.step_ms()) {
-                let value = |column| *values.get(column).or(report.errors.get(position))?;
-                self.push(
-                    period,
-                    at_ms,
-                    std::array::from_fn(|column| value(column).unwrap_or(f64::NAN)),
-                );
+                let mut point = MISSING;
+                for (slot, value) in point.iter_mut().zip(values) {
+                    *slot = value.unwrap_or(f64::NAN);
+                }
+                if let Some(Some(errors)) = report.errors.get(position) {
+                    point[ERRORS] = *errors;
+                }
+                self.push(period, at_ms, point);
                 // The longer periods are rarely copied, but should also reach up to the moment of a crash.
-                if matches!(period, Period::Hour) && Some(at_ms) > known_until {
+                if matches!(period, Period::Hour) && known_until.is_none_or(|known| at_ms > known) {
                     self.update_longer_periods(at_ms);
                 }
             }
@@ -237,9 +247,15 @@ impl Axis {
         self.transpose(|at_ms| {
             let points = all.iter().map(|series| series.at(self.period, at_ms));
             points.fold(MISSING, |total, values| {
-                std::array::from_fn(|column| match total[column] + values[column] {
-                    sum if !sum.is_nan() && (RATES.contains(&column) || column == WATCHERS) => round(sum),
-                    _ => total[column].max(values[column]),
+                std::array::from_fn(|column| {
+                    let is_summed = RATES.contains(&column) || column == WATCHERS;
+                    let sum = total[column] + values[column];
+                    if is_summed && !sum.is_nan() {
+                        round(sum)
+                    } else {
+                        // If one of the two is missing, `max` returns the other.
+                        total[column].max(values[column])
+                    }
                 })
             })
         })

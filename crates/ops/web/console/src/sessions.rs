@@ -55,9 +55,13 @@ impl Tokens {
         now: Instant,
     ) -> String {
         self.0.retain(|_, grant| !grant.remaining(now).is_zero());
-        let has_many = self.0.values().filter(|grant| grant.user == user).count() >= TOKENS_PER_USER_MAX;
-        if has_many || self.0.len() >= TOKENS_MAX {
-            let candidates = self.0.iter().filter(|(_, grant)| !has_many || grant.user == user);
+        let is_at_user_limit =
+            self.0.values().filter(|grant| grant.user == user).count() >= TOKENS_PER_USER_MAX;
+        if is_at_user_limit || self.0.len() >= TOKENS_MAX {
+            let candidates = self
+                .0
+                .iter()
+                .filter(|(_, grant)| !is_at_user_limit || grant.user == user);
             if let Some((token, _)) = candidates.min_by_key(|(_, grant)| grant.used) {
                 self.revoke(&token.clone());
             }

@@ -142,9 +142,14 @@ pub(crate) fn watchers_report(member: &dyn Member) -> Value {
 fn respond(context: &Context<'_>, request: &TrafficRequest) -> Value {
     let usage = context.member.usage();
     let window = request.window.unwrap_or_default();
-    let name = ["traffic-10s", "traffic-1m", "traffic-1h", "traffic-1d"][window as usize];
+    let report_name = match window {
+        Window::Seconds => "traffic-10s",
+        Window::Minute => "traffic-1m",
+        Window::Hour => "traffic-1h",
+        Window::Day => "traffic-1d",
+    };
     let mut members = BTreeMap::new();
-    let reports = gather(context, request, name, usage.traffic(window), &mut members);
+    let reports = gather(context, request, report_name, usage.traffic(window), &mut members);
     let sums = Sums::of(&reports);
     let table = match request.view.unwrap_or(View::Prefixes) {
         View::Prefixes => sums.by_prefix(context, request),
@@ -195,11 +200,11 @@ fn respond(context: &Context<'_>, request: &TrafficRequest) -> Value {
 fn gather<R: DeserializeOwned>(
     context: &Context<'_>,
     request: &TrafficRequest,
-    name: &'static str,
+    report_name: &'static str,
     own: R,
     members: &mut BTreeMap<(String, Id), Option<&str>>,
 ) -> Vec<(String, R)> {
-    let peers = context.ask_peers(name).into_iter().map(|peer| {
+    let peers = context.ask_peers(report_name).into_iter().map(|peer| {
         let report = match (peer.state, peer.value) {
             (PeerState::Reported, Some(report)) => Ok(report),
             (PeerState::Unreachable, _) => Err("It is not responding."),
@@ -266,13 +271,13 @@ impl<'a> Sums<'a> {
         });
         // The sample of Kubernetes writers covers all clients and members, so it would be misleading when the page is
         // filtered by client or member.
-        let is_whole = request.client.is_none() && request.member.is_none();
+        let is_unfiltered = request.client.is_none() && request.member.is_none();
         let writes = self
             .prefixes
             .iter()
             .map(|(prefix, load)| (*prefix, load.count.writes));
-        let writers = writers::of_busiest(context, writes.filter(|_| is_whole));
-        let row = |prefix, client, load| {
+        let writers = writers::of_busiest(context, writes.filter(|_| is_unfiltered));
+        let make_row = |prefix, client, load| {
             let mut row = row(Some(prefix), client, load);
             row["writer"] = json!(writers.get(prefix));
             row
@@ -282,7 +287,7 @@ impl<'a> Sums<'a> {
             &pairs.collect::<Vec<_>>(),
             selected,
             request.sort,
-            row,
+            make_row,
         );
         let note = "The Others row covers watches, requests without a key, and prefixes with little traffic.";
         table.note = table.others.map(|_| note.to_owned());
@@ -297,13 +302,13 @@ impl<'a> Sums<'a> {
             .filter(|((_, prefix), _)| wanted.is_none_or(|wanted| wanted == *prefix));
         let pairs = pairs.map(|(&(client, prefix), load)| (client, prefix, *load));
         let selected = wanted.map(|prefix| self.prefixes.get(prefix).copied().unwrap_or_default());
-        let row = |client, prefix, load| row(prefix, Some(client), load);
+        let make_row = |client, prefix, load| row(prefix, Some(client), load);
         self.table(
             &self.clients,
             &pairs.collect::<Vec<_>>(),
             selected,
             request.sort,
-            row,
+            make_row,
         )
     }
 
@@ -318,7 +323,7 @@ impl<'a> Sums<'a> {
         pairs: &[(K, P, Load)],
         selected: Option<Load>,
         sort: Option<Sort>,
-        row: impl Fn(K, Option<P>, Load) -> Value,
+        make_row: impl Fn(K, Option<P>, Load) -> Value,
     ) -> Table {
         let mut rows: Vec<(K, Load)> = match selected {
             Some(_) => pairs.iter().map(|(key, _, load)| (*key, *load)).collect(),
@@ -332,12 +337,9 @@ impl<'a> Sums<'a> {
                 rest.without(*load)
             });
         let rows = rows.into_iter().map(|(key, load)| {
-            let partners = pairs.iter().filter(|pair| pair.0 == key);
-            row(
-                key,
-                partners.max_by_key(|pair| pair.2.rank(sort)).map(|pair| pair.1),
-                load,
-            )
+            let partners = pairs.iter().filter(|(other, ..)| *other == key);
+            let busiest = partners.max_by_key(|(.., load)| load.rank(sort));
+            make_row(key, busiest.map(|(_, partner, _)| *partner), load)
         });
         Table {
             rows: rows.collect(),

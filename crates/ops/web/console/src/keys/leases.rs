@@ -95,20 +95,25 @@ pub(crate) fn leases(context: &Context<'_>, request: LeasesRequest) -> Result<Js
     let mut add = |lease: LeaseId, key: Option<&[u8]>| {
         if Id::from(lease) >= first {
             let (count, keys) = page.entry(lease.into()).or_default();
-            *count += usize::from(key.is_some());
-            keys.extend(key.filter(|_| *count <= LEASE_KEYS_MAX).map(parts::key));
+            if let Some(key) = key {
+                *count += 1;
+                if *count <= LEASE_KEYS_MAX {
+                    keys.push(parts::key(key));
+                }
+            }
         }
         if page.len() > ROWS_MAX + 1 {
             page.pop_last();
         }
     };
-    let all = context
-        .is_root()
-        .then(|| context.call(Method::LeaseLeases, &pb::LeaseLeasesRequest {}));
-    let all: Option<pb::LeaseLeasesResponse> = all.and_then(Result::ok);
-    all.iter()
-        .flat_map(|all| &all.leases)
-        .for_each(|lease| add(LeaseId(lease.id), None));
+    let all: Option<pb::LeaseLeasesResponse> = if context.is_root() {
+        context.call(Method::LeaseLeases, &pb::LeaseLeasesRequest {}).ok()
+    } else {
+        None
+    };
+    for lease in all.iter().flat_map(|all| &all.leases) {
+        add(LeaseId(lease.id), None);
+    }
     let unread = store.visit(&Span::of(b""), store.revision(), |entry| {
         if entry.info.leased {
             store.spend(entry.key.len());
@@ -199,6 +204,8 @@ pub(crate) fn locks(context: &Context<'_>, _: IgnoredAny) -> Result<Json, Error>
 /// Finds the queue of clients for each lock or election, indexed by its prefix. A client joins a queue by creating the
 /// key `PREFIX/LEASE` (etcd: client/v3/concurrency/mutex.go). The lease ID is in hexadecimal, except in the elections
 /// of the Node.js library, where it is in decimal (etcd3: src/election.ts).
+///
+/// Patroni has just the key `PREFIX/leader`, which becomes a queue of one that is indexed by the whole key.
 fn queues(
     context: &Context<'_>,
     store: &Store<'_>,
@@ -206,32 +213,30 @@ fn queues(
 ) -> Result<BTreeMap<Vec<u8>, Queue>, Error> {
     let mut queues: BTreeMap<Vec<u8>, Queue> = BTreeMap::new();
     let unread = store.visit(&Span::of(b""), store.revision(), |entry| {
-        let slash = entry
-            .info
-            .leased
-            .then(|| entry.key.iter().rposition(|byte| *byte == b'/'));
-        let Some(slash) = slash.flatten() else {
+        if !entry.info.leased {
+            return Ok(true);
+        }
+        let Some(slash) = entry.key.iter().rposition(|byte| *byte == b'/') else {
             return Ok(true);
         };
         let (prefix, last) = entry.key.split_at(slash + 1);
-        let leases = [16, 10].map(|radix| {
+        let leases_in_key = [16, 10].map(|radix| {
             i64::from_str_radix(str::from_utf8(last).ok()?, radix)
                 .ok()
                 .map(LeaseId)
         });
         let is_patroni = last == b"leader"
             && store.count(&Span::of(&[prefix, b"members/"].concat()), store.revision()) > 0;
-        if leases == [None; 2] && !is_patroni {
+        if leases_in_key == [None; 2] && !is_patroni {
             return Ok(true);
         }
         let put = entry.read()?;
-        if is_patroni || leases.contains(&Some(put.lease)) {
+        if is_patroni || leases_in_key.contains(&Some(put.lease)) {
             store.spend(entry.key.len() * SENT_BYTE_COST);
             let name = (put.bytes() != Some(0))
                 .then(|| console_values::shorten(&store.value(&put).text().replace('\n', " "), 80));
-            let queue = queues
-                .entry(if is_patroni { entry.key } else { prefix }.to_vec())
-                .or_default();
+            let queue_name = if is_patroni { entry.key } else { prefix };
+            let queue = queues.entry(queue_name.to_vec()).or_default();
             queue.length += 1;
             queue.parties.push(Party {
                 key: Key(put.key),
@@ -247,17 +252,20 @@ fn queues(
     *is_cut |= unread.is_some();
     // Drop queues that we have only seen in part, because they could show a waiter as the holder.
     queues.retain(|prefix, _| {
-        let is_readable = || {
-            context
-                .check_read(&prefix.clone().into(), &client::prefix_end(prefix).into())
-                .is_ok()
-        };
-        !prefix.ends_with(b"/")
-            || is_readable() && !unread.as_ref().is_some_and(|key| key.starts_with(prefix))
+        let is_patroni = !prefix.ends_with(b"/");
+        if is_patroni {
+            return true;
+        }
+        let is_readable = context
+            .check_read(&prefix.clone().into(), &client::prefix_end(prefix).into())
+            .is_ok();
+        let has_unread_keys = unread.as_ref().is_some_and(|key| key.starts_with(prefix));
+        is_readable && !has_unread_keys
     });
     Ok(queues)
 }
 
+/// The row for a Lease object, unless nobody holds it.
 fn kubernetes_row(context: &Context<'_>, store: &Store<'_>, put: &Change) -> Option<Json> {
     let value = store.value(put);
     let spec = |name| value.field(&["spec", name]);
@@ -272,9 +280,10 @@ fn kubernetes_row(context: &Context<'_>, store: &Store<'_>, put: &Change) -> Opt
         .and_then(|ttl| ttl.parse::<u32>().ok())
         .map(i64::from);
     let age = seconds("renewTime").map(|renewed| (context.now_ms / 1000) as i64 - renewed);
+    let who = spec("holderIdentity").filter(|holder| !holder.is_empty())?;
     let holder = json!({
         "key": parts::key(&put.key),
-        "who": spec("holderIdentity").filter(|holder| !holder.is_empty())?,
+        "who": who,
         "since": seconds("acquireTime").map(|acquired| acquired * 1000),
         "lease": null,
         "ttl": ttl,

@@ -40,11 +40,12 @@ pub(crate) fn key(context: &Context<'_>, request: KeyRequest) -> Result<Json, Er
         (None, None) => None,
     };
     let value = value.unwrap_or_else(|| store.decode(key, b""));
-    let source = value.editable().and_then(|text| match put {
+    let text_to_edit = value.editable().and_then(|text| match put {
         None => Ok(""),
         Some(_) if is_whole || text.len() <= SHOWN_BYTES_MAX => Ok(text),
         Some(_) => Err("Load the whole value before you edit it."),
     });
+    let asked_revision = request.revision.filter(|at| *at > Revision::ZERO);
     Ok(json!({
         "key": request.key,
         "title": console_values::title(key),
@@ -60,9 +61,9 @@ pub(crate) fn key(context: &Context<'_>, request: KeyRequest) -> Result<Json, Er
         "newer": change.and_then(|change| store.newer(change)),
         "lease": put.filter(|put| put.lease != LeaseId::NONE).map(|put| Lifetimes::new(context).of(put.lease)),
         "watchers": context.is_root().then(|| watchers(context, key)),
-        "command": command(key, request.revision.filter(|at| *at > Revision::ZERO).map(|at| at.max(store.compact_revision()))),
-        "source": source.ok(),
-        "not_editable": source.err(),
+        "command": command(key, asked_revision.map(|at| at.max(store.compact_revision()))),
+        "source": text_to_edit.ok(),
+        "not_editable": text_to_edit.err(),
         "warning": value.is_kubernetes().then_some(KUBERNETES_WARNING),
     }))
 }

@@ -98,10 +98,12 @@ pub(super) fn summarize(state: &State, member: &dyn Member) -> Value {
     let is_available = availability == Availability::Available && !shared.is_fenced();
     let verdict = verdict::describe(&cluster, &checked, is_available);
     let is_outage = checked.verdict.health == Health::Unavailable;
-    // The forecast extrapolates from writes that are no longer happening.
-    checked
-        .findings
-        .retain(|finding| !is_outage || finding.check != "quota-forecast");
+    if is_outage {
+        // The forecast extrapolates from writes that are no longer happening.
+        checked
+            .findings
+            .retain(|finding| finding.check != "quota-forecast");
+    }
     let own = rows.iter().find(|row| row.facts.id == shared.member_id);
     let report = own.and_then(Row::current);
     let others = rows.iter().filter(|row| row.facts.id != shared.member_id);
@@ -115,18 +117,7 @@ pub(super) fn summarize(state: &State, member: &dyn Member) -> Value {
         .filter_map(doctor::seconds_until_full)
         .reduce(f64::min)
         .filter(|_| !is_outage);
-    // Users without the root role must not see facts about machines. To find out which findings depend on such facts,
-    // run the checks again without them. We withhold the details of every finding that is missing from this second run.
-    let mut hostless = cluster.clone();
-    hostless.members.iter_mut().for_each(|member| member.host = None);
-    let public = doctor::examine(&hostless, Scope::Cluster).findings;
-    let restrict = |finding: &Finding| {
-        let same = public
-            .iter()
-            .find(|other| (other.check, &other.text) == (finding.check, &finding.text));
-        same.cloned().unwrap_or_else(|| finding.withheld())
-    };
-    let restricted: Vec<Finding> = checked.findings.iter().map(restrict).collect();
+    let restricted = restricted_findings(&cluster, &checked.findings);
     let for_users = json!({
         "finding": restricted.first().filter(|finding| finding.severity > Severity::Note).map(describe),
         "findings": restricted.iter().map(describe).collect::<Value>(),
@@ -160,17 +151,33 @@ pub(super) fn summarize(state: &State, member: &dyn Member) -> Value {
     })
 }
 
+/// The findings for users without the root role, who must not see facts about machines. To find out which findings
+/// depend on such facts, we run the checks again without them, and withhold the details of every finding that is missing
+/// from this second run.
+fn restricted_findings(cluster: &Cluster, findings: &[Finding]) -> Vec<Finding> {
+    let mut hostless = cluster.clone();
+    hostless.members.iter_mut().for_each(|member| member.host = None);
+    let public = doctor::examine(&hostless, Scope::Cluster).findings;
+    let restrict = |finding: &Finding| {
+        let same = public
+            .iter()
+            .find(|other| (other.check, &other.text) == (finding.check, &finding.text));
+        same.cloned().unwrap_or_else(|| finding.withheld())
+    };
+    findings.iter().map(restrict).collect()
+}
+
 /// Adds the reports of all members to what this one knows. The members and their rows are sorted by name.
 fn collect(state: &State, member: &dyn Member) -> (Cluster, Vec<Row>) {
     let shared = member.shared();
     // To measure a member's lag, we compare it with a commit index that was read before the member made its report.
     // With a later index, the time that our request takes would look like lag.
-    let before = shared.raft_status.committed();
+    let committed_before = shared.raft_status.committed();
     let mut reports: Vec<PeerReport<Report>> = state.peers.ask(member, REPORT);
     let newest = reports
         .iter()
         .filter_map(|report| Some(report.value.as_ref()?.applied))
-        .fold(before, LogIndex::max);
+        .fold(committed_before, LogIndex::max);
     reports.push(PeerReport {
         id: shared.member_id,
         name: member.config().name.clone(),
@@ -188,10 +195,11 @@ fn collect(state: &State, member: &dyn Member) -> (Cluster, Vec<Row>) {
         let mut facts = listed.clone();
         let behind = match (report.state, &report.value) {
             (PeerState::Reported, Some(current)) => {
+                // Our own report was made last, so it can be compared with all that the others had applied.
                 let committed = if facts.id == shared.member_id {
                     newest
                 } else {
-                    before
+                    committed_before
                 };
                 let behind = committed.since(current.applied);
                 current.add_to(&mut facts, newest - behind);
@@ -363,7 +371,9 @@ fn page(finding: &Finding) -> &'static str {
 /// If there is a finding about space, returns the prefix that grew most and advice on stopping it. Only root may see
 /// this.
 fn growth(member: &dyn Member, findings: &[Finding]) -> Option<Value> {
-    findings.iter().find(|finding| page(finding) == "space")?;
+    if !findings.iter().any(|finding| page(finding) == "space") {
+        return None;
+    }
     let growth = member
         .usage()
         .grew_most()
@@ -409,11 +419,8 @@ fn latency_verdict(rows: &[Row], findings: &[Finding]) -> Option<String> {
     let timed = rows.iter().filter_map(|row| {
         let stages = &row.current()?.extra.stages;
         let longest = stages.iter().max_by(|one, other| one.ms.total_cmp(&other.ms))?;
-        Some((
-            stages.iter().map(|stage| stage.ms).sum::<f64>(),
-            &row.report.name,
-            longest,
-        ))
+        let total_ms: f64 = stages.iter().map(|stage| stage.ms).sum();
+        Some((total_ms, &row.report.name, longest))
     });
     let (ms, name, stage) = timed.max_by(|one, other| one.0.total_cmp(&other.0))?;
     let percent = stage.ms / ms * 100.0;

@@ -3,16 +3,20 @@
 use doctor::{Cluster, Health, Report, Severity};
 use serde_json::{Value, json};
 
+/// How many problems fit in the headline.
+const PROBLEMS_MAX: usize = 2;
+
 /// `is_available` says whether the member that serves the page can accept writes.
 pub(super) fn describe(cluster: &Cluster, report: &Report, is_available: bool) -> Value {
     let health = report.verdict.health;
     let voters = cluster.voters().count();
     let up = cluster.voters().filter(|member| member.is_up()).count();
-    let may_fail = up.saturating_sub(if cluster.has_journal {
+    let needed = if cluster.has_journal {
         1
     } else {
         cluster.majority()
-    });
+    };
+    let may_fail = up.saturating_sub(needed);
     let has_advice = report
         .findings
         .iter()
@@ -52,6 +56,3 @@ pub(super) fn describe(cluster: &Cluster, report: &Report, is_available: bool) -
         "voters": voters, "up": up, "may_fail": may_fail, "has_quorum": cluster.has_quorum(),
     })
 }
-
-/// How many problems fit in the headline.
-const PROBLEMS_MAX: usize = 2;

@@ -15,6 +15,18 @@ const DEPTH_MAX: usize = 3;
 /// We don't count the keys in responses larger than this, because doing so would delay other requests.
 const COUNTED_BYTES_MAX: usize = 64 << 20;
 
+// Field numbers in requests.
+const KEY: u64 = 1;
+const RANGE_END: u64 = 2;
+const TXN_SUCCESS: u64 = 2;
+const TXN_FAILURE: u64 = 3;
+// Field numbers in responses.
+const HEADER: u64 = 1;
+const HEADER_REVISION: u64 = 3;
+const RANGE_KVS: u64 = 2;
+const DELETED_COUNT: u64 = 2;
+const TXN_RESPONSES: u64 = 3;
+
 /// The keys that a request or a watcher covers. Long keys are truncated.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum KeyRange {
@@ -42,22 +54,22 @@ impl KeyRange {
     }
 }
 
-fn bytes(message: &[u8], field: u64) -> &[u8] {
+fn bytes(message: &[u8], wanted: u64) -> &[u8] {
     fields(message)
-        .find(|found| found.0 == field)
-        .map_or(&[], |found| found.2)
+        .find(|(field, ..)| *field == wanted)
+        .map_or(&[], |(_, _, bytes)| bytes)
 }
 
-fn number(message: &[u8], field: u64) -> u64 {
+fn number(message: &[u8], wanted: u64) -> u64 {
     fields(message)
-        .find(|found| found.0 == field)
-        .map_or(0, |found| found.1)
+        .find(|(field, ..)| *field == wanted)
+        .map_or(0, |(_, number, _)| number)
 }
 
 /// The operations in a transaction or its response. `lists` gives the numbers of the fields that hold them.
-fn operations(txn: &[u8], lists: [u64; 2]) -> impl Iterator<Item = (Method, &[u8])> {
-    let listed = fields(txn).filter(move |field| lists.contains(&field.0));
-    listed.filter_map(|field| match fields(field.2).next()? {
+fn operations<const N: usize>(txn: &[u8], lists: [u64; N]) -> impl Iterator<Item = (Method, &[u8])> {
+    let listed = fields(txn).filter(move |(field, ..)| lists.contains(field));
+    listed.filter_map(|(_, _, operation)| match fields(operation).next()? {
         (1, _, message) => Some((Method::Range, message)),
         (2, _, message) => Some((Method::Put, message)),
         (3, _, message) => Some((Method::DeleteRange, message)),
@@ -68,13 +80,16 @@ fn operations(txn: &[u8], lists: [u64; 2]) -> impl Iterator<Item = (Method, &[u8
 
 /// The operation under which a request is counted. For a transaction, it is the first write, or else the first read.
 #[derive(Clone, Copy)]
-pub(crate) struct Operation<'a>(Method, &'a [u8]);
+pub(crate) struct Operation<'a> {
+    method: Method,
+    request: &'a [u8],
+}
 
 impl<'a> Operation<'a> {
     pub(crate) fn of(method: Method, request: &'a [u8], depth: usize) -> Operation<'a> {
         let mut first = None;
         if method == Method::Txn && depth < DEPTH_MAX {
-            for (method, request) in operations(request, [2, 3]) {
+            for (method, request) in operations(request, [TXN_SUCCESS, TXN_FAILURE]) {
                 let operation = Operation::of(method, request, depth + 1);
                 if operation.is_write() {
                     return operation;
@@ -82,25 +97,28 @@ impl<'a> Operation<'a> {
                 first.get_or_insert(operation);
             }
         }
-        first.unwrap_or(Operation(method, request))
+        first.unwrap_or(Operation { method, request })
     }
 
     pub(crate) fn is_write(self) -> bool {
         use Method::{Compact, DeleteRange, LeaseGrant, LeaseRevoke, Put};
-        matches!(self.0, Put | DeleteRange | Compact | LeaseGrant | LeaseRevoke)
+        matches!(
+            self.method,
+            Put | DeleteRange | Compact | LeaseGrant | LeaseRevoke
+        )
     }
 
     pub(crate) fn key(self) -> Option<&'a [u8]> {
         use Method::{DeleteRange, Put, Range, RangeStream};
-        matches!(self.0, Range | RangeStream | Put | DeleteRange).then(|| bytes(self.1, 1))
+        matches!(self.method, Range | RangeStream | Put | DeleteRange).then(|| bytes(self.request, KEY))
     }
 
     pub(crate) fn range(self) -> Option<KeyRange> {
         // A put has no `range_end`. Its field 2 is the value, which we must not read.
-        let range_end = if self.0 == Method::Put {
+        let range_end = if self.method == Method::Put {
             &[]
         } else {
-            bytes(self.1, 2)
+            bytes(self.request, RANGE_END)
         };
         Some(KeyRange::new(self.key()?, range_end))
     }
@@ -108,17 +126,16 @@ impl<'a> Operation<'a> {
 
 /// The revision in the header of a response.
 pub(crate) fn revision(response: &[u8]) -> Revision {
-    Revision(number(bytes(response, 1), 3) as i64)
+    Revision(number(bytes(response, HEADER), HEADER_REVISION) as i64)
 }
 
 /// Whether the request changed the store, meaning that the revision in its response header is one that it created.
 pub(crate) fn has_written(method: Method, response: &[u8], depth: usize) -> bool {
     match method {
         Method::Put => true,
-        Method::DeleteRange => number(response, 2) > 0,
-        Method::Txn if depth < DEPTH_MAX => {
-            operations(response, [3, 3]).any(|(method, response)| has_written(method, response, depth + 1))
-        }
+        Method::DeleteRange => number(response, DELETED_COUNT) > 0,
+        Method::Txn if depth < DEPTH_MAX => operations(response, [TXN_RESPONSES])
+            .any(|(method, response)| has_written(method, response, depth + 1)),
         _ => false,
     }
 }
@@ -127,9 +144,9 @@ pub(crate) fn has_written(method: Method, response: &[u8], depth: usize) -> bool
 pub(crate) fn keys(method: Method, response: &[u8]) -> Option<u64> {
     match method {
         Method::Range if response.len() <= COUNTED_BYTES_MAX => {
-            Some(fields(response).filter(|field| field.0 == 2).count() as u64)
+            Some(fields(response).filter(|(field, ..)| *field == RANGE_KVS).count() as u64)
         }
-        Method::DeleteRange => Some(number(response, 2)),
+        Method::DeleteRange => Some(number(response, DELETED_COUNT)),
         _ => None,
     }
 }

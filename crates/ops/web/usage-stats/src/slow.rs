@@ -57,6 +57,7 @@ impl SlowRequest {
     }
 }
 
+/// The groups, newest first.
 #[derive(Default)]
 pub(crate) struct SlowRequests(VecDeque<SlowRequest>);
 

@@ -24,6 +24,7 @@ pub enum Stage {
     Waiting,
 }
 
+/// Each stage with its name and label, in the order of the enum's variants.
 const STAGES: [(Stage, &str, &str); 7] = [
     (Stage::Wal, "wal", "WAL sync"),
     (Stage::Replication, "replication", "Replication"),

@@ -37,7 +37,8 @@ pub enum Window {
     Day,
 }
 
-const SECONDS: [u64; 4] = [10, 60, 3600, 86_400];
+/// The length of each [`Window`].
+const WINDOW_SECONDS: [u64; 4] = [10, 60, 3600, 86_400];
 
 /// The requests to one member within a time window. Each list contains only the clients or prefixes with the most
 /// traffic, in no particular order.
@@ -71,25 +72,28 @@ struct Interval {
 impl Interval {
     fn of(batches: &[Batch]) -> Interval {
         let rows = batches.iter().flat_map(|batch| {
-            let rests = batch.clients.iter().map(|rows| (&rows.client, None, rows.rest));
-            let rows = batch.rows.iter();
-            rests.chain(rows.map(|row| (&batch.clients[row.client].client, Some(&row.prefix), row.counts)))
+            let without_prefix = batch.clients.iter().map(|rows| (&rows.client, None, rows.rest));
+            let with_prefix = batch
+                .rows
+                .iter()
+                .map(|row| (&batch.clients[row.client].client, Some(&row.prefix), row.counts));
+            without_prefix.chain(with_prefix)
         });
-        let mut interval =
-            Interval {
-                clients: Top::of(
-                    rows.clone()
-                        .filter_map(|(client, _, counts)| Some((client.clone()?, counts))),
-                ),
-                prefixes: Top::of(
-                    rows.clone()
-                        .filter_map(|(_, prefix, counts)| Some((prefix?.clone(), counts))),
-                ),
-                pairs: Top::of(rows.clone().filter_map(|(client, prefix, counts)| {
-                    Some(((prefix?.clone(), client.clone()?), counts))
-                })),
-                ..Interval::default()
-            };
+        let by_client = rows
+            .clone()
+            .filter_map(|(client, _, counts)| Some((client.clone()?, counts)));
+        let by_prefix = rows
+            .clone()
+            .filter_map(|(_, prefix, counts)| Some((prefix?.clone(), counts)));
+        let by_pair = rows
+            .clone()
+            .filter_map(|(client, prefix, counts)| Some(((prefix?.clone(), client.clone()?), counts)));
+        let mut interval = Interval {
+            clients: Top::of(by_client),
+            prefixes: Top::of(by_prefix),
+            pairs: Top::of(by_pair),
+            ..Interval::default()
+        };
         rows.for_each(|(.., counts)| interval.total.add(counts));
         for batch in batches {
             add_latencies(&mut interval.latency, &batch.latency);
@@ -120,7 +124,8 @@ impl Windows {
     /// Adds the requests in `batches`, which were counted from the time `start` on.
     pub(crate) fn add(&mut self, batches: &[Batch], start: Instant) {
         let new = Interval::of(batches);
-        for (intervals, seconds) in self.0.iter_mut().zip(SECONDS) {
+        for (intervals, seconds) in self.0.iter_mut().zip(WINDOW_SECONDS) {
+            // Which interval a time falls into, counted from the start of the clock.
             let number = |at: Instant| at.since_start().as_secs() * u64::from(INTERVALS) / seconds;
             if intervals
                 .front()

@@ -82,11 +82,16 @@ fn hidden_member<'a>(line: &'a str, list: &BTreeMap<String, String>) -> Option<&
     let (before, comments) = line.split_once('#')?;
     comments.split('#').find_map(|comment| {
         let mut words = comment.split([',', ' ', '\t']).filter(|word| !word.is_empty());
-        match before.trim() {
+        // Skip the member that the comment is meant to drop.
+        if before.trim().is_empty() {
+            let first = words.next().and_then(name);
             // A whole line that begins with prose or with a current member is a remark, such as an earlier list.
-            "" => words.next().and_then(name).filter(is_dropped)?,
-            _ => words.find_map(name)?,
-        };
+            if first.is_none_or(|first| list.contains_key(first)) {
+                return None;
+            }
+        } else {
+            words.find_map(name)?;
+        }
         words.filter_map(name).find(is_dropped)
     })
 }
@@ -190,10 +195,8 @@ fn name_of(host: &str, list: &BTreeMap<String, String>) -> String {
 fn own_url(given: &Given, name: &str, list: &BTreeMap<String, String>) -> Result<Url, String> {
     let advertised = urls(given, "initial-advertise-peer-urls");
     let parse = |url: &str| Ok::<Url, String>(url::parse_all([url])?.remove(0));
-    match (
-        list.get(name).map(|url| parse(url)).transpose()?,
-        advertised.first(),
-    ) {
+    let listed = list.get(name).map(|url| parse(url)).transpose()?;
+    match (listed, advertised.first()) {
         (Some(url), Some(_)) if !advertised.contains(&url) => Err(format!(
             "--auto-cluster has {name}={url}, but --initial-advertise-peer-urls is different; remove that flag"
         )),
@@ -222,6 +225,8 @@ fn fill_in_urls(given: &mut Given, own: &Url) {
         false => with_host(own, "0.0.0.0"),
     };
     let own_host = own.address().rsplit_once(':').map_or("", |(host, _)| host);
+    // Advertise the URLs that we listen on, with our own host in place of a wildcard address. Local URLs are only
+    // advertised if there are no others.
     let mut clients = urls(given, "listen-client-urls");
     if !clients.iter().all(is_local) {
         clients.retain(|url| !is_local(url));

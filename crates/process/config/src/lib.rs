@@ -326,11 +326,11 @@ pub fn load(sources: &Sources<'_>, notices: &mut Vec<Notice>) -> Result<Loaded, 
 /// would make the member miss its data or its peers.
 pub fn load_to_start(
     sources: &Sources<'_>,
-    list: ListDir<'_>,
+    list_dir: ListDir<'_>,
     notices: &mut Vec<Notice>,
 ) -> Result<Loaded, ConfigError> {
     // Errors quote the value at fault, which may be a URL with a password.
-    read_sources(sources, list, notices).map_err(|error| match error {
+    read_sources(sources, list_dir, notices).map_err(|error| match error {
         ConfigError::Usage(text) => ConfigError::Usage(without_credentials(&text)),
         ConfigError::Invalid(text) => ConfigError::Invalid(without_credentials(&text)),
         ConfigError::Shadowed(_) => error,
@@ -339,7 +339,7 @@ pub fn load_to_start(
 
 fn read_sources(
     sources: &Sources<'_>,
-    list: ListDir<'_>,
+    list_dir: ListDir<'_>,
     notices: &mut Vec<Notice>,
 ) -> Result<Loaded, ConfigError> {
     let mut given = Given::default();
@@ -379,7 +379,7 @@ fn read_sources(
     // `--v2-deprecation=not-yet` is only valid in 3.5. Allow it for now if `--emulated-version` isn't set, because the
     // data directory may still show that we have to emulate 3.5.
     let may_be_3_5 = matches!(emulated.as_deref(), None | Some("" | "3.5"));
-    if let (Some(error), false) = (not_yet(&given), may_be_3_5) {
+    if !may_be_3_5 && let Some(error) = not_yet_error(&given) {
         let error = format!("invalid value \"not-yet\" for flag -v2-deprecation: {error}");
         return Err(ConfigError::Usage(error));
     }
@@ -388,22 +388,12 @@ fn read_sources(
         _ => variable("config-file"),
     };
     let from_file = path.is_some();
-    // If the command line has a flag for a feature that we don't support, refuse it right away. On the command line,
-    // such a flag can't be a forgotten leftover from an old setup, because newer etcd releases would have rejected it.
-    for (name, (replacement, value)) in given
-        .retired
-        .iter()
-        .filter(|(name, _)| !name.starts_with("discovery"))
-    {
-        if let Some(leftover) = flags::leftover(name, *replacement, value).filter(|_| !from_file) {
-            return Err(ConfigError::Invalid(leftover.refusal));
-        }
-    }
     match path {
         None => {
+            refuse_unsupported_flags(&given)?;
             env::apply(sources.env, &mut given, notices)?;
             journal::keep_empty_variables(&mut given, sources.env);
-            if let (Some(error), false) = (not_yet(&given), may_be_3_5) {
+            if !may_be_3_5 && let Some(error) = not_yet_error(&given) {
                 let error = format!("invalid value \"not-yet\" for ETCD_V2_DEPRECATION: {error}");
                 return Err(ConfigError::Invalid(error));
             }
@@ -423,7 +413,9 @@ fn read_sources(
                      (or ETCD_JOURNAL) and start a Raft cluster. To use the journal, add journal: to {path}"
                 )));
             }
-            if let (None, Some(emulated)) = (given.get("emulated-version"), emulated) {
+            if given.get("emulated-version").is_none()
+                && let Some(emulated) = emulated
+            {
                 given.set("emulated-version", Value::Text(emulated));
             }
             notices.push(
@@ -439,7 +431,7 @@ fn read_sources(
     let journal = journal::fill_in(&mut given, sources)?;
     let auto_cluster = auto_cluster::fill_in(&mut given, sources, notices)?;
     if journal.is_none() {
-        mode_change::check(&given, auto_cluster.as_ref(), sources, list).map_err(ConfigError::Invalid)?;
+        mode_change::check(&given, auto_cluster.as_ref(), sources, list_dir).map_err(ConfigError::Invalid)?;
     }
     let mut config = resolve::resolve(&given, from_file, sources.default_host, notices)?;
     if journal.is_some() {
@@ -454,13 +446,28 @@ fn read_sources(
     })))
 }
 
+/// Fails if the command line has a flag for a feature that we don't support. There, such a flag can't be a forgotten
+/// leftover from an old setup, because newer etcd releases would have rejected it.
+fn refuse_unsupported_flags(command_line: &Given) -> Result<(), ConfigError> {
+    for (name, (replacement, value)) in &command_line.retired {
+        // Discovery only affects a member without data, so `Config::check_leftovers` decides on it later.
+        if name.starts_with("discovery") {
+            continue;
+        }
+        if let Some(leftover) = flags::leftover(name, *replacement, value) {
+            return Err(ConfigError::Invalid(leftover.refusal));
+        }
+    }
+    Ok(())
+}
+
 /// The error for an argument that is not a flag.
 fn no_flag(word: &str) -> String {
     format!("{} is not a valid flag", quote(secrets::shown_value("", word)))
 }
 
 /// If `--v2-deprecation=not-yet` was given, returns the error that releases after 3.5 report for it.
-fn not_yet(given: &Given) -> Option<&'static str> {
+fn not_yet_error(given: &Given) -> Option<&'static str> {
     match given.get("v2-deprecation") {
         Some(Value::Text(text)) if text.split(',').any(|item| item == "not-yet") => {
             Some("invalid value \"not-yet\"")

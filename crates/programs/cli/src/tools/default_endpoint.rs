@@ -21,15 +21,15 @@ pub(super) async fn choose(context: Context) -> Context {
         return context;
     };
     let default_url = urls.iter().find(|url| is_default_address(url));
-    // Without TLS, a member at the default address has nothing to add, and any other must not defeat a request for TLS.
+    // Ignore an installed member without TLS if the default endpoint reaches it anyway, or if the user has asked for TLS.
     let asks_for_tls = installed::has_tls_flags(&context) || !context.security.insecure_transport;
     if first.starts_with("http://") && (default_url.is_some() || asks_for_tls) {
         return context;
     }
     // Whatever answers at the default endpoint comes first, such as `mainstay dev` or an SSH tunnel. We skip this attempt
     // if that member has the port, because it would log a failed TLS handshake for every command.
-    let has_default_port = default_url.is_some() && member.pid.is_some();
-    if !has_default_port && connects(&context).await {
+    let member_has_default_port = default_url.is_some() && member.pid.is_some();
+    if !member_has_default_port && connects(&context).await {
         return context;
     }
     if default_url.is_none() {

@@ -242,14 +242,14 @@ pub(crate) fn run_client(program: Program, args: &[String]) -> Result<(), Failur
 
 /// Runs a command that may connect to a cluster.
 fn run_with_context(program: Program, mut parsed: Parsed) -> Result<(), Failure> {
-    let name = match program.is_ours() {
+    let context_name = match program.is_ours() {
         true => contexts::apply(&mut parsed)?,
         false => None,
     };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let context = Context::new(program, name, parsed)?;
+    let context = Context::new(program, context_name, parsed)?;
     let context = runtime.block_on(default_endpoint::choose(context));
     let done = match context.parsed.command.path {
         ["backup", command] => backup::run(&context, &runtime, command),
@@ -294,13 +294,15 @@ fn warn_of_star(program: Program, parsed: &Parsed) {
 /// Whether `elect` runs as our own command instead of etcdctl's.
 fn supervises_election(context: &Context) -> bool {
     let parsed = &context.parsed;
+    if parsed.is("listen") {
+        return false;
+    }
     let has_command = parsed
         .separator
         .is_some_and(|at| at > 0 && at < parsed.args.len());
     match context.program {
-        _ if parsed.is("listen") => false,
         Program::Mainstay => true,
-        // With something that etcdctl lacks, there is no output of etcdctl's to match.
+        // etcdctl's `elect` takes neither a command nor --ttl, so with those there is no output to match.
         Program::MainstayCtl => has_command || parsed.given("ttl"),
         Program::Etcdctl => false,
     }

@@ -154,6 +154,7 @@ const SELECTORS: &[&str] = &[
 ];
 
 /// The words that no longer exist: a word of the command, the old flag or subcommand, and what to use instead.
+/// An empty first word matches every command.
 const FORMER: &[(&str, &str, &str)] = &[
     ("recover", "--rejoin", "'mainstay rejoin'"),
     ("recover", "--join", "'mainstay rejoin'"),
@@ -169,9 +170,9 @@ const FORMER: &[(&str, &str, &str)] = &[
 
 /// Converts an error in a command line, with better advice if an earlier release would have understood that line.
 pub(super) fn explain_former(error: clap::Error, args: &[String]) -> Failure {
-    let own = args.iter().take_while(|arg| *arg != "--");
-    let words: Vec<&str> = own.filter_map(|arg| arg.split('=').next()).collect();
-    // The order matters, because 'get backup' reads a key.
+    let before_separator = args.iter().take_while(|arg| *arg != "--");
+    let words: Vec<&str> = before_separator.filter_map(|arg| arg.split('=').next()).collect();
+    // The command must come before the old word: 'backup get' no longer exists, but 'get backup' reads a key.
     let is_used = |command: &str, old: &str| {
         let position = words.iter().position(|word| *word == old);
         position.is_some_and(|at| command.is_empty() || words[..at].contains(&command))

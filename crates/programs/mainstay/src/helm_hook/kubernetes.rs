@@ -35,15 +35,15 @@ impl Object<'_> {
 
     /// Replaces some keys of the object's `data`.
     pub fn update(&self, data: &Value) -> Result<(), String> {
-        let patch = |patch| self.call(Request::Merge(&patch));
-        let changed = patch(json!({"data": data}))?.ok_or(format!("{} has been deleted", self.name))?;
+        let merge = |patch| self.call(Request::Merge(&patch));
+        let changed = merge(json!({"data": data}))?.ok_or(format!("{} has been deleted", self.name))?;
         // Give up the ownership of those keys, or Helm 4 would refuse to change them later.
         let managers = changed["metadata"]["managedFields"]
             .as_array()
             .into_iter()
             .flatten();
         let others = Vec::from_iter(managers.filter(|entry| entry["manager"] != MANAGER));
-        patch(json!({"metadata": {"managedFields": others}})).map(drop)
+        merge(json!({"metadata": {"managedFields": others}})).map(drop)
     }
 
     /// Returns the object as it is after the request, or `None` if it doesn't exist.

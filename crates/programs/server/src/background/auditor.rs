@@ -48,9 +48,9 @@ impl Auditor {
             None => shared.cluster_id ^ shared.member_id.0,
         };
         let reporter = log.clone();
-        let owner = Arc::downgrade(&shared);
+        let weak_shared = Arc::downgrade(&shared);
         let report = move |result: Result<(), &io::Error>| {
-            if let Some(shared) = owner.upgrade() {
+            if let Some(shared) = weak_shared.upgrade() {
                 shared.chores.report("write the audit log", &result, &reporter);
             }
         };
@@ -60,25 +60,24 @@ impl Auditor {
             has_reads: config.audit_log_reads,
             ignored: config.audit_log_ignore.clone(),
         };
-        let start = || {
+        let audit_log = if config.audit_log.is_empty() {
+            None
+        } else {
             let owner = audit::Owner {
                 cluster_id: types::ClusterId(shared.cluster_id),
                 member_id: shared.member_id,
                 dir: dir.clone(),
                 identity,
             };
-            audit::Log::start(settings, owner, unix_ms, report)
-        };
-        let audit_log = (!config.audit_log.is_empty())
-            .then(start)
-            .transpose()
-            .map_err(|error| {
+            let audit_log = audit::Log::start(settings, owner, unix_ms, report).map_err(|error| {
                 io::Error::other(format!(
                     "can't open --audit-log {}: {}",
                     config.audit_log,
                     gocompat::of_system(&error)
                 ))
             })?;
+            Some(audit_log)
+        };
         let auditor = Arc::new(Auditor {
             authors: Authors::new(dir.join("authors"), identity),
             audit_log,
@@ -88,8 +87,8 @@ impl Auditor {
         });
         let view = member.views.load();
         auditor.authors.add_bound(view.revision, unix_ms());
-        if let Some(log) = &auditor.audit_log {
-            log.skip_to(view.applied_index);
+        if let Some(audit_log) = &auditor.audit_log {
+            audit_log.skip_to(view.applied_index);
         }
         shared.set_wall_clock(clock.now(), unix_ms());
         let weak = Arc::downgrade(&auditor);
@@ -110,8 +109,8 @@ impl Auditor {
                 Seen { unix_ms, is_prompt }
             });
         }
-        if let Some(log) = &self.audit_log {
-            log.change(change, &proposal);
+        if let Some(audit_log) = &self.audit_log {
+            audit_log.change(change, &proposal);
         }
     }
 
@@ -119,8 +118,8 @@ impl Auditor {
     pub fn installed(&self, index: LogIndex, revision: types::Revision) {
         self.prompt_until.store(0, Ordering::Relaxed);
         self.authors.add_bound(revision, unix_ms());
-        if let Some(log) = &self.audit_log {
-            log.skip_to(index);
+        if let Some(audit_log) = &self.audit_log {
+            audit_log.skip_to(index);
         }
     }
 
@@ -128,8 +127,8 @@ impl Auditor {
     pub fn before_commit(&self, chores: &member::Chores) {
         let flushed = self.authors.flush(self.views.load().compact_revision);
         chores.report("record the authors of new revisions", &flushed, &self.log);
-        if let Some(log) = &self.audit_log {
-            log.wait_for_sync();
+        if let Some(audit_log) = &self.audit_log {
+            audit_log.wait_for_sync();
         }
     }
 
@@ -141,21 +140,18 @@ impl Auditor {
         request: &[u8],
         result: Result<&[u8], &Status>,
     ) {
-        let Some(log) = &self.audit_log else { return };
+        let Some(audit_log) = &self.audit_log else { return };
         let outcome = match result {
             Err(status) if is_refusal(status) => Outcome::Refused(&status.message),
-            _ if !log.wants(method) => return,
+            _ if !audit_log.wants(method) => return,
             Err(status) => Outcome::Failed(&status.message),
             Ok(response) => Outcome::Done(response),
         };
-        log.call(&Call {
+        let may_reveal_password = method == Method::Authenticate && !self.names_user(request);
+        audit_log.call(&Call {
             name: None,
             method,
-            request: if method != Method::Authenticate || self.names_user(request) {
-                request
-            } else {
-                &[]
-            },
+            request: if may_reveal_password { &[] } else { request },
             user: &client.user,
             address: client.address,
             outcome,
@@ -193,14 +189,17 @@ fn is_refusal(status: &Status) -> bool {
 /// member is frozen or cut off, because it then applies the entries of etcd long after they were written.
 fn follow_clock(auditor: &Weak<Auditor>, shared: &Weak<Shared>, clock: Clock) {
     let mut good_ticks = 0;
-    let mut last = unix_ms();
+    let mut last_caught_up = unix_ms();
     while let Some((auditor, shared)) = auditor.upgrade().zip(shared.upgrade()) {
         let now = unix_ms();
         shared.set_wall_clock(clock.now(), now);
-        let is_good = shared.is_ready()
+        let is_caught_up = shared.is_ready()
             && shared.availability() == Availability::Available
-            && shared.raft_status.committed() <= shared.applied() + BACKLOG_MAX
-            && now.abs_diff(std::mem::replace(&mut last, now)) < TICK_GAP_MAX_MS;
+            && shared.raft_status.committed() <= shared.applied() + BACKLOG_MAX;
+        let is_good = is_caught_up && now.abs_diff(last_caught_up) < TICK_GAP_MAX_MS;
+        if is_caught_up {
+            last_caught_up = now;
+        }
         good_ticks = if is_good {
             GOOD_TICKS_MIN.min(good_ticks + 1)
         } else {
@@ -212,8 +211,8 @@ fn follow_clock(auditor: &Weak<Auditor>, shared: &Weak<Shared>, clock: Clock) {
             0
         };
         auditor.prompt_until.store(until, Ordering::Relaxed);
-        if let Some(log) = &auditor.audit_log {
-            log.check_output();
+        if let Some(audit_log) = &auditor.audit_log {
+            audit_log.check_output();
         }
         let log = &auditor.log;
         shared

@@ -34,6 +34,7 @@ pub struct Fencing {
     fence: Mutex<Fence>,
     /// What the file holds. It has its own lock, so that a hung disk doesn't block those who read `fence`.
     stored: Mutex<Fence>,
+    /// The reason that we last logged, so that each change is logged once.
     logged: Mutex<Option<Reason>>,
 }
 
@@ -81,7 +82,8 @@ impl Fencing {
             fence: Mutex::new(fence),
             stored: Mutex::new(stored),
         });
-        // A forced removal is only in the log until the next snapshot, so it has to be stored now.
+        // An empty update puts the fence into effect and stores it. That can't wait, because a forced removal is only
+        // in the log until the next snapshot.
         this.update(|_| ());
         Ok(this)
     }

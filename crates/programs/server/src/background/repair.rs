@@ -56,7 +56,7 @@ const RECHECK_PAGES: u64 = 256;
 
 /// The damage that the previous process has found, if it is still there.
 pub fn recorded_damage(dirs: &Directories) -> Option<String> {
-    // Opening the member reports the error.
+    // We can ignore an error here, because opening the member reports it.
     let recorded = doubts::read(&*dirs.disk, &dirs.data).ok()?;
     if !recorded.contains(&Doubt::DamagedPage) {
         return None;
@@ -73,7 +73,7 @@ pub fn forget_damage(dirs: &Directories) {
 /// What has become of a damaged data file during a start.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// By us or by the operator.
+    /// We or the operator have replaced it.
     Replaced,
     /// Either it can be read again, or waiting won't help.
     Kept,
@@ -99,7 +99,7 @@ impl Stopped<'_> {
         let path = self.dirs.data_file();
         log.warn("repairing the damaged data file").error(damage).emit();
         let (events, arrivals) = channel();
-        let receiver = Arc::new(Inbox {
+        let inbox = Arc::new(Inbox {
             reason: Mutex::new("it is looking for a good copy".to_owned()),
             events,
         });
@@ -107,22 +107,26 @@ impl Stopped<'_> {
             .listeners
             .iter()
             .filter(|listener| listener.kind != ListenerKind::Peer);
-        let _stand_in = StandIn::start(clients, receiver.clone(), log)?;
+        let _stand_in = StandIn::start(clients, inbox.clone(), log)?;
         let mut others = Others::new(self.dialer, self.dirs, self.backups);
-        others.inbox = Some((&receiver, arrivals));
+        others.inbox = Some((&inbox, arrivals));
         let damaged = self.dirs.disk.open(&path, Open::Read).ok();
+        let is_replaced = || {
+            damaged
+                .as_ref()
+                .is_some_and(|file| matches!(file.is_at(&path), Ok(false)))
+        };
         let mut transport = None;
         let mut reasons = auto_cluster::Reasons::new();
         // Other processes may use the files between our attempts, and `mainstay repair` may well be one of them.
-        while damaged
-            .as_ref()
-            .is_none_or(|file| file.is_at(&path).unwrap_or(true))
-        {
+        while !is_replaced() {
             let attempt = self.begin_attempt();
-            if let (Ok(repair), None) = (&attempt, &transport) {
+            if transport.is_none()
+                && let Ok(repair) = &attempt
+            {
                 others.cluster_id = repair.cluster_id.0;
                 others.member_id = repair.member_id;
-                transport = Some(self.listen(repair, &receiver)?);
+                transport = Some(self.listen(repair, &inbox)?);
             }
             match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
                 Ok(repaired) => {
@@ -148,8 +152,7 @@ impl Stopped<'_> {
                     let text = "waiting for a good copy of the data file";
                     logging::notify_systemd_status(text, Some(START_EXTENSION));
                     reasons.report(text, &reason, log);
-                    *lock(&receiver.reason) =
-                        "no good copy is available yet, and its log says why".to_owned();
+                    *lock(&inbox.reason) = "no good copy is available yet, and its log says why".to_owned();
                     if began.elapsed() >= patience {
                         return Ok(Outcome::NoSourceYet);
                     }
@@ -172,7 +175,7 @@ impl Stopped<'_> {
     }
 
     /// Starts a transport that accepts nothing but snapshots.
-    fn listen(&self, repair: &Repair<'_>, receiver: &Arc<Inbox>) -> std::io::Result<Transport> {
+    fn listen(&self, repair: &Repair<'_>, inbox: &Arc<Inbox>) -> std::io::Result<Transport> {
         let options = rafthttp::Options {
             member_id: repair.member_id,
             cluster_id: repair.cluster_id.0,
@@ -187,7 +190,7 @@ impl Stopped<'_> {
             &*self.dirs.disk,
             &options.snap_dir,
         ));
-        let transport = Transport::start(options, receiver.clone())?;
+        let transport = Transport::start(options, inbox.clone())?;
         for listener in self
             .listeners
             .iter()
@@ -230,7 +233,8 @@ pub fn wait_for_turn(
         if common.config.auto_repair_limit == 0 {
             let line = thread_log.error("this member can't repair itself");
             return line.text("reason", "--auto-repair-limit is 0").emit();
-        } else if must_rest {
+        }
+        if must_rest {
             std::thread::sleep(REST);
         }
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
@@ -252,9 +256,10 @@ pub fn wait_for_turn(
             let text = "the repair of the data file has to wait";
             reasons.report(text, &obstacle.to_string(), &thread_log);
             // The cluster may come to depend on a snapshot from us at any moment.
-            let pause = pause(began).min(STUCK_AFTER / 2);
-            // A replay of the WAL can take a while, and must not keep a core busy.
-            std::thread::sleep(pause.max(asked.elapsed().min(PAUSE_MAX) * 2));
+            let backoff = pause(began).min(STUCK_AFTER / 2);
+            // The check may have replayed the WAL, which can take a while, and must not keep a core busy.
+            let cooldown = asked.elapsed().min(PAUSE_MAX) * 2;
+            std::thread::sleep(backoff.max(cooldown));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
@@ -302,6 +307,7 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     if shared.journal.is_some() {
         return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
     }
+    // `check_source` fills these in again as it asks the other members (see `Others::call`).
     others.answering.clear();
     others.one_is_repairing = false;
     // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.
@@ -329,10 +335,10 @@ fn is_dispensable(shared: &member::Shared, answers: impl Fn(&MemberId) -> bool) 
     let ids = members.iter().map(|member| member.id);
     let running = BTreeSet::from_iter(ids.filter(|id| shared.active_since(*id).is_some() && answers(id)));
     // A cluster of two never has a vote to spare, but must not be left with a member that serves nothing.
-    let awaits_nobody = members
+    let all_voters_run = members
         .iter()
         .all(|it| it.is_learner || it.id == shared.member_id || running.contains(&it.id));
-    can_spare(shared.member_id, members, &running) || (shared.is_sidelined() && awaits_nobody)
+    can_spare(shared.member_id, members, &running) || (shared.is_sidelined() && all_voters_run)
 }
 
 /// Whether the data file is intact after all, as when its storage has only been away for a moment. A restart is then the
@@ -403,7 +409,10 @@ impl<'a> Others<'a> {
                 body: body.clone().into(),
                 ..Call::get(REPAIR_PATH, ANSWER_TIMEOUT)
             };
-            response = response.or_else(|_| bootstrap::send(self.dialer, url, call));
+            response = bootstrap::send(self.dialer, url, call);
+            if response.is_ok() {
+                break;
+            }
         }
         let response = response.map_err(Obstacle::Passing)?;
         if !self.answering.contains(&member.id) && response.header(LAGGING_HEADER).is_none() {
@@ -437,7 +446,7 @@ impl Sources for Others<'_> {
         self.call(member, None)?;
         let (inbox, arrivals) = self.inbox.as_ref().expect("only a stopped member fetches");
         *lock(&inbox.reason) = "it is copying the data of another member".to_owned();
-        // The transport ends a transfer that stalls.
+        // Once the transfer has begun, we wait without a time limit, because the transport ends a transfer that stalls.
         let mut is_receiving = false;
         loop {
             logging::notify_systemd_status("repairing the data file", Some(START_EXTENSION));
@@ -483,7 +492,7 @@ impl Sources for Others<'_> {
         let path = self.dirs.data_file().with_extension("tmp.repair");
         let archive = backups.location.archive(self.cluster_id);
         let saved = restore_backup(&archive, &identities, &backups.work_dir, &progress, &path);
-        if self.inbox.is_none() {
+        if !is_stopped {
             let again = Obstacle::Passing("they have been tried within the last hour".to_owned());
             self.trial = Some((Instant::now(), saved.clone().err().unwrap_or(again)));
         }

@@ -24,6 +24,7 @@ pub fn cluster(common: &Common) -> Cluster {
 
 /// The member list, the leader and the alarms, in the form that clients receive.
 pub fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
+    let has_journal = common.shared.journal.is_some();
     let info = common.shared.cluster_info();
     let members = info.members.iter().map(|member| Listed {
         id: member.id,
@@ -34,10 +35,12 @@ pub fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
     });
     let mut members = Vec::from_iter(members);
     // A process that starts on a halted journal can't add itself to the list, which still has its predecessor.
-    if common.shared.journal.is_some() && members.iter().all(|member| member.id != common.shared.member_id) {
+    if has_journal && members.iter().all(|member| member.id != common.shared.member_id) {
         let config = &common.config;
         let client_urls = Vec::from_iter(config.advertise_client_urls.iter().map(ToString::to_string));
-        members.retain(|member| member.name != config.name || member.client_urls != client_urls);
+        let is_predecessor =
+            |member: &Listed| member.name == config.name && member.client_urls == client_urls;
+        members.retain(|member| !is_predecessor(member));
         members.push(Listed {
             id: common.shared.member_id,
             name: config.name.clone(),
@@ -53,9 +56,9 @@ pub fn facts(common: &Common, host: Option<doctor::Host>) -> PageFacts {
             .iter()
             .map(|alarm| (MemberId(alarm.member_id), alarm.alarm))
             .collect(),
-        has_journal: common.shared.journal.is_some(),
+        has_journal,
         heartbeats: (info.members.iter().map(|member| member.id))
-            .filter(|id| common.shared.journal.is_some() && common.shared.active_since(*id).is_some())
+            .filter(|id| has_journal && common.shared.active_since(*id).is_some())
             .collect(),
         needs_login: state_machine::Shared::of(&common.views.load())
             .is_some_and(|shared| shared.auth.is_enabled()),

@@ -35,24 +35,23 @@ pub(super) fn is_no_clone(
     let info = shared.cluster_info();
     let is_listed = |url: &String| settings.list.values().any(|listed| listed == url);
     let own = info.members.iter().find(|member| member.id == shared.member_id);
-    if info.members.len() == 1
-        || !is_listed(&settings.url)
-        || own.is_none_or(|own| own.peer_urls.contains(&settings.url))
-    {
+    let has_new_address = own.is_some_and(|own| !own.peer_urls.contains(&settings.url));
+    if info.members.len() == 1 || !is_listed(&settings.url) || !has_new_address {
         return Ok(());
     }
+    // The original cluster is still running if one of its members has our ID, or knows nothing of our move.
     let is_original = |report: &Report| {
         report.running().is_some_and(|other| {
             let expects_us = report.list.values().any(|url| *url == settings.url) || is_listed(&report.url);
             other.cluster_id.0 == shared.cluster_id && (other.id == shared.member_id || !expects_us)
         })
     };
-    let mut former = info
+    let mut unlisted_urls = info
         .members
         .iter()
         .flat_map(|member| &member.peer_urls)
         .filter(|url| !is_listed(url));
-    let original = former.find(|url| {
+    let original = unlisted_urls.find(|url| {
         let answer = wire::ask(dialer, url, &Report::of_onlooker(url));
         answer.report().is_some_and(is_original)
     });

@@ -43,11 +43,13 @@ impl Records {
         this
     }
 
+    /// Collects the result of a look at the target, and starts the next look when it is due.
+    ///
     /// The worker passes what it has found to the fence by itself, because that may have to wait for the disk. An abandoned
     /// worker does so too, so giving up on a look that is merely slow loses nothing.
     pub(super) fn tick(&mut self, report: &mut Option<Report>, now: Instant) {
         if let Some(Input::Done(_, result)) = self.supervisor.poll(report, now) {
-            self.report(result.err(), now);
+            self.track_failure(result.err(), now);
             self.is_idle = true;
             self.first_look = None;
         }
@@ -60,7 +62,7 @@ impl Records {
     }
 
     /// Tells the log and `doctor` once a replacement could have gone unnoticed for longer than we promise.
-    fn report(&mut self, error: Option<Error>, now: Instant) {
+    fn track_failure(&mut self, error: Option<Error>, now: Instant) {
         if error.is_some() {
             self.failing_since.get_or_insert(now);
         } else {
@@ -69,8 +71,10 @@ impl Records {
         let is_overdue = self.failing_since.is_some_and(|since| now >= since + PAUSE_MAX);
         let error = error.filter(|_| is_overdue);
         let cause = error.as_ref().map(Error::cause);
-        let before = std::mem::replace(&mut lock(&self.common.status).records_failing, cause);
-        if let (Some(error), None) = (error, before) {
+        let previous_cause = std::mem::replace(&mut lock(&self.common.status).records_failing, cause);
+        if let Some(error) = error
+            && previous_cause.is_none()
+        {
             let part = "checking whether another cluster has replaced this one";
             self.log
                 .error("backup failed")

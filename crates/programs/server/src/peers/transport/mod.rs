@@ -68,14 +68,15 @@ pub struct PeerOptions {
 /// Makes the dialer for connections to other members.
 pub fn dialer(config: &Config, side: Option<Arc<ClientSide>>) -> Dialer {
     let urls = &config.initial_advertise_peer_urls;
-    let address = config.gates.is_on("SetMemberLocalAddr").then(|| {
-        let hosts = urls.iter().map(|url| url.host().parse::<std::net::IpAddr>());
-        hosts
-            .flatten()
+    let local_address = if config.gates.is_on("SetMemberLocalAddr") {
+        urls.iter()
+            .filter_map(|url| url.host().parse::<std::net::IpAddr>().ok())
             .find(|address| !address.is_loopback() && !address.is_unspecified())
-    });
+    } else {
+        None
+    };
     let timeout = DIAL_MORE + Duration::from_millis(config.election_ms);
-    Dialer::new(side, timeout, address.flatten())
+    Dialer::new(side, timeout, local_address)
 }
 
 /// Starts the transport for a running member. HTTP requests from peers are answered by the front thread `front`.

@@ -41,6 +41,7 @@ pub async fn respond(
     })
 }
 
+/// Looks up the time of each of the `revisions`, and the revision at the time `at`. Times are Unix seconds.
 async fn times(front: &Rc<Front>, headers: &HeaderMap, connection: Connection) -> Value {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let at: Option<u64> = text("at").and_then(|at| at.parse().ok());
@@ -48,7 +49,10 @@ async fn times(front: &Rc<Front>, headers: &HeaderMap, connection: Connection) -
     let revisions: Vec<Revision> = listed.map_while(|text| text.parse().ok()).map(Revision).collect();
     let page = run(front, Lane::Data, None, move |local| {
         let access = local.common.console.access(local, &connection).ok()?;
-        let authors = Some(&local.common.driver.auditor().authors).filter(|_| access > Access::Anonymous)?;
+        let authors = &local.common.driver.auditor().authors;
+        if access == Access::Anonymous {
+            return None;
+        }
         let time = |revision: &Revision| authors.origin(*revision).unix_ms.map(|ms| ms / 1000);
         let cut = at.and_then(|at| authors.cut(at.saturating_mul(1000), local.common.views.load().revision));
         Some(json!({
@@ -90,9 +94,11 @@ async fn unfence(front: &Rc<Front>, connection: Connection) -> Value {
 }
 
 fn grpc_response(page: &Value) -> Response<Body> {
+    const UNCOMPRESSED: u8 = 0;
     let page = page.to_string();
     let length = u32::try_from(page.len()).unwrap_or(u32::MAX).to_be_bytes();
-    let mut response = Response::new(Body::full([&[0][..], &length, page.as_bytes()].concat()));
+    let frame = [&[UNCOMPRESSED][..], &length, page.as_bytes()].concat();
+    let mut response = Response::new(Body::full(frame));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc+json"));

@@ -101,21 +101,22 @@ impl Comparison {
     /// Whether we have just compared our data with the others. Starts a comparison otherwise.
     fn poll(&mut self, common: &Common) -> bool {
         let finished = common.shared.counters.comparisons.get();
-        let hurry = || member::Router::to_apply(&*common.driver, member::ToApply::Compare);
+        let request_comparison = || member::Router::to_apply(&*common.driver, member::ToApply::Compare);
         match *self {
             Comparison::Finished(at) if at.elapsed() < COMPARISON_LASTS => {}
-            // A snapshot from the leader may have interrupted it.
-            Comparison::Running(before) if finished == before => hurry(),
+            // Ask again, because a snapshot from the leader may have interrupted the comparison.
+            Comparison::Running(before) if finished == before => request_comparison(),
             Comparison::Running(_) => *self = Comparison::Finished(Instant::now()),
             Comparison::None | Comparison::Finished(_) => {
                 *self = Comparison::Running(finished);
-                hurry();
+                request_comparison();
             }
         }
         matches!(self, Comparison::Finished(_))
     }
 }
 
+/// The other member logs our obstacles, so in their texts "it" means us, and "this member" is the one that asks.
 fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Answer, Obstacle> {
     let shared = &common.shared;
     let info = common.shared.cluster_info();
@@ -136,8 +137,8 @@ fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Answe
     let Some(index) = request.index else {
         return send_copy(common, request, rows);
     };
-    let usual = || common.config.data_dir.join("member/wal");
-    let wal_dir = common.config.wal_dir.clone().unwrap_or_else(usual);
+    let default_wal_dir = || common.config.data_dir.join("member/wal");
+    let wal_dir = common.config.wal_dir.clone().unwrap_or_else(default_wal_dir);
     offer(&disk::RealDisk::shared(), &wal_dir, &rows, index).map(Answer::Offered)
 }
 

@@ -24,7 +24,7 @@ use tokio::task::{LocalSet, spawn_local};
 use crate::peers::codec::{AUTO_CLUSTER_BYTES_MAX, AUTO_CLUSTER_PATH};
 
 /// How long a connection to the stand-in may last, and how many each listener may have.
-const CONNECTION_MAX: Duration = Duration::from_secs(5);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTIONS_MAX: usize = 128;
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
@@ -109,7 +109,8 @@ impl Drop for StandIn {
 }
 
 fn reason(waiter: &dyn Waiter) -> String {
-    format!("{}: {}", waiter.kind().0, waiter.reason())
+    let (prefix, _) = waiter.kind();
+    format!("{prefix}: {}", waiter.reason())
 }
 
 /// Another handle on the same socket.
@@ -138,7 +139,7 @@ async fn accept(listener: Listener, waiter: Arc<dyn Waiter>, log: Log) {
         let log = log.clone();
         let kind = acceptor.kind;
         let tls = acceptor.tls.clone();
-        spawn_local(tokio::time::timeout(CONNECTION_MAX, async move {
+        spawn_local(tokio::time::timeout(CONNECTION_TIMEOUT, async move {
             let _permit = permit;
             let mut socket = handshake::admit(&log, incoming.register().ok()?, tls.as_deref()).await?;
             if let Protocol::Http2 = socket.detect_protocol().await.ok()? {
@@ -170,6 +171,7 @@ fn go_away(reason: &str) -> Vec<u8> {
     let reason = &reason.as_bytes()[..reason.len().min(REASON_BYTES_MAX)];
     let payload = [&NO_STREAM[..], &REFUSED_STREAM.to_be_bytes(), reason].concat();
     let length = (payload.len() as u32).to_be_bytes();
+    // The frame header has only three bytes for the length.
     [&length[1..], &[GOAWAY, NO_FLAGS], &NO_STREAM, &payload[..]].concat()
 }
 
@@ -191,10 +193,8 @@ async fn respond(
         }
         (ListenerKind::Peer, path) => {
             // Members send their peer URLs with each Raft request (etcd: rafthttp/util.go, setPeerURLsHeader).
-            if let Some(urls) = request
-                .headers()
-                .get("x-peerurls")
-                .filter(|_| path.starts_with("/raft"))
+            if path.starts_with("/raft")
+                && let Some(urls) = request.headers().get("x-peerurls")
             {
                 waiter.handle_raft_request(urls.as_bytes());
             }
@@ -203,10 +203,11 @@ async fn respond(
         // Restarting the process wouldn't end the wait, so a liveness probe must succeed.
         (_, "/livez") => HttpResponse::ok("ok"),
         (_, "/metrics") => {
-            let gauge = |Gauge { name, help, value }| {
+            let (_, waiting) = waiter.kind();
+            let render = |Gauge { name, help, value }| {
                 format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {value}")
             };
-            HttpResponse::ok(&[NO_LEADER, waiter.kind().1].map(gauge).join("\n"))
+            HttpResponse::ok(&[NO_LEADER, waiting].map(render).join("\n"))
         }
         (_, "/health") => HttpResponse::error(
             503,

@@ -65,7 +65,8 @@ pub fn revision_of(rows: &Snapshot) -> Result<Revision, Error> {
 /// The revision up to which compaction may have deleted rows.
 pub fn compacted(rows: &Snapshot) -> Result<Revision, Error> {
     let compactions = schema::compactions(rows)?;
-    Ok((compactions.scheduled.max(compactions.finished)).unwrap_or(Revision::ZERO))
+    let revisions = [compactions.scheduled, compactions.finished];
+    Ok(revisions.into_iter().flatten().max().unwrap_or(Revision::ZERO))
 }
 
 /// Reads both files once, and keeps at most their key names in memory.
@@ -113,8 +114,9 @@ struct Walk {
     old_revision: Revision,
     old_compacted: Revision,
     new_compacted: Revision,
-    /// The last row that both files have. It says nothing about other keys, since two histories can have the same write.
-    shared: Revision,
+    /// The revision of the last row that both files have. It says nothing about other keys, since
+    /// two histories can have the same write.
+    last_shared: Revision,
     /// The keys of the old rows that the new file may have compacted, and whether each may have a lasting value
     /// that the new file has never overwritten.
     hidden: BTreeMap<Vec<u8>, bool>,
@@ -128,7 +130,7 @@ struct Walk {
 
 impl Walk {
     fn shared(&mut self, at: RevKey, record: &Record<'_>) {
-        self.shared = at.rev.main;
+        self.last_shared = at.rev.main;
         self.hidden.remove(record.key);
         self.unmatched.remove(record.key);
     }
@@ -148,9 +150,12 @@ impl Walk {
             match self.hidden.get_mut(record.key) {
                 Some(is_lasting) => *is_lasting = false,
                 // The old file would know a key that was created in its own time.
-                None => self.differs |= self.shared < record.create && record.create <= self.old_revision,
+                None => {
+                    self.differs |= self.last_shared < record.create && record.create <= self.old_revision
+                }
             }
         } else if at.rev.main > self.old_compacted {
+            // The old file has passed this revision and can't have compacted it, so it should have the row.
             self.differs = true;
         } else if at.tombstone {
             self.unmatched.remove(record.key);
@@ -183,11 +188,12 @@ impl Walk {
 /// Users and roles have no history. Every change except `auth enable` raises their revision, so without a higher
 /// revision, a difference means another history. With a higher one, it may mean either.
 fn compare_auth(old: &Snapshot, new: &Snapshot) -> Result<Comparison, Error> {
-    // The number is big-endian, so its bytes compare as it does.
+    // The number is big-endian, so its bytes compare as it does. A missing row (`None`) is lower than any revision.
     let revision =
         |rows: &Snapshot| -> Result<Option<Bytes>, Error> { rows.row(schema::AUTH, b"authRevision") };
-    let mut differs = schema::auth_enabled(old)? && !schema::auth_enabled(new)?;
-    let mut missing = differs.then(|| unknown("command", b"auth enable"));
+    let lacks_auth_enable = schema::auth_enabled(old)? && !schema::auth_enabled(new)?;
+    let mut differs = lacks_auth_enable;
+    let mut missing = lacks_auth_enable.then(|| unknown("command", b"auth enable"));
     for (kind, bucket) in [("user", schema::AUTH_USERS), ("role", schema::AUTH_ROLES)] {
         let old = old.rows(bucket)?;
         let new = new.rows(bucket)?;

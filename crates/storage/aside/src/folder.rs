@@ -115,7 +115,7 @@ impl Folder {
 
     /// Copies a data file that is still in use into this unused folder.
     pub fn copy_data_file(&self, disk: &dyn Disk, rows: &bbolt::Snapshot) -> io::Result<()> {
-        let copy = || {
+        let fill = || {
             self.write_record(disk, Extent::of_rows(rows))?;
             let file = disk.open(&self.path.join("db"), Open::CreateNew)?;
             let mut offset = 0;
@@ -127,7 +127,7 @@ impl Folder {
             file.sync_all()?;
             disk.sync_dir(&self.path)
         };
-        copy().inspect_err(|_| drop(disk.remove_dir_all(&self.path)))
+        fill().inspect_err(|_| drop(disk.remove_dir_all(&self.path)))
     }
 
     /// Writes the record for a member whose directories the caller has moved here. This can be repeated.
@@ -135,7 +135,7 @@ impl Folder {
         let mut extent = Extent::of_file(disk, &self.data_file(&**disk));
         // A WAL that is missing or damaged adds nothing to what we know.
         let last = wal::check(&**disk, &self.wal).ok().map(|wal| wal.last_index);
-        extent.index = extent.index.max(last);
+        extent.index = [extent.index, last].into_iter().flatten().max();
         self.write_record(&**disk, extent)
     }
 

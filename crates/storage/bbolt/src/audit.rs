@@ -17,6 +17,7 @@ use crate::{Error, Snapshot};
 pub(crate) struct Audit {
     /// The pages that have a checksum, without their overflow pages.
     starts: PageSet,
+    /// The wrapping sum of their checksums. Each page that is read subtracts its own, so an intact copy ends at zero.
     total: u64,
 }
 

@@ -59,11 +59,14 @@ impl Protect {
                 edit: Edit::new(&inner.pager, before.high_water, space),
                 reads_left: &mut reads_left,
             };
-            Ok((step.tree(before.root, 0)?, step.edit.dirty))
+            Ok((step.protect_tree(before.root, 0)?, step.edit.dirty))
         })?;
         self.read_bytes += (pages_max - reads_left) * inner.pager.page_size as u64;
-        // Every step would begin anew below a branch that has no room for its trailer, so there has to be a limit.
-        self.is_done = reads_left > 0 || self.read_bytes > 2 * snapshot.size();
+        let has_reached_end = reads_left > 0;
+        // A branch without room for its trailer can't record our progress, so every step would read the same pages
+        // below it. The limit keeps such a pass from going on forever.
+        let has_read_too_much = self.read_bytes > 2 * snapshot.size();
+        self.is_done = has_reached_end || has_read_too_much;
         Ok(())
     }
 }
@@ -80,19 +83,25 @@ impl Step<'_> {
     }
 
     /// Protects as much of a tree as the step allows, and returns its new root.
-    fn tree(&mut self, root: Link, depth: usize) -> Result<Link, Error> {
+    fn protect_tree(&mut self, root: Link, depth: usize) -> Result<Link, Error> {
         if self.skips(root) {
             return Ok(root);
         }
         let page = self.edit.load(root)?;
         let mut children = Vec::new();
         let key = bytes::Bytes::new();
-        self.page(Child { key, link: root }, &page, depth, &mut children)?;
+        self.protect_page(Child { key, link: root }, &page, depth, &mut children)?;
         Ok(self.edit.root_above(children))
     }
 
     /// Appends what takes the place of `child` to `out`. A branch may have to be split to make room for its trailer.
-    fn page(&mut self, child: Child, page: &Page, depth: usize, out: &mut Vec<Child>) -> Result<(), Error> {
+    fn protect_page(
+        &mut self,
+        child: Child,
+        page: &Page,
+        depth: usize,
+        out: &mut Vec<Child>,
+    ) -> Result<(), Error> {
         let pager = self.edit.pager;
         let id = child.link.id;
         if depth > DEPTH_MAX {
@@ -110,7 +119,7 @@ impl Step<'_> {
         }
         self.edit.free(id, page)?;
         if page.is_leaf() {
-            return self.buckets(id, page, depth, out);
+            return self.protect_buckets(id, page, depth, out);
         }
         let mut branch = Branch::default();
         for at in 0..page.len() {
@@ -121,19 +130,26 @@ impl Step<'_> {
             }
             let below = self.edit.load(child.link)?;
             pager.check_child(page, at, &below, self.edit.high_water, Wait::Block)?;
-            self.page(child, &below, depth + 1, &mut branch.children)?;
+            self.protect_page(child, &below, depth + 1, &mut branch.children)?;
         }
         self.edit.write_node(&Node::Branch(branch), &[], out);
         Ok(())
     }
 
-    fn buckets(&mut self, id: u64, page: &Page, depth: usize, out: &mut Vec<Child>) -> Result<(), Error> {
+    /// Protects the buckets in a leaf, and rewrites the leaf with their new roots.
+    fn protect_buckets(
+        &mut self,
+        id: u64,
+        page: &Page,
+        depth: usize,
+        out: &mut Vec<Child>,
+    ) -> Result<(), Error> {
         let pager = self.edit.pager;
         let mut headers = Vec::new();
         for at in (0..page.len()).filter(|at| page.is_bucket(*at)) {
             let bucket = page.bucket(at, self.edit.high_water);
             if let (BucketRoot::Tree(root), sequence) = bucket.map_err(|what| pager.corrupt(id, what))? {
-                let header = Header::of_tree(self.tree(root, depth + 1)?, sequence);
+                let header = Header::of_tree(self.protect_tree(root, depth + 1)?, sequence);
                 headers.push((page.key_shared(at), header));
             }
         }

@@ -32,6 +32,7 @@ impl Scrub {
                 }
             }
         }
+        // Finish with the top-level tree, which lists the buckets.
         let top = snapshot.pin.state.meta.root;
         let mut unlimited = u64::MAX;
         visit(snapshot, top, &[], &mut unlimited, 0).map(|_| true)

@@ -19,6 +19,9 @@ use crate::{Error, Record};
 /// Segments are read in blocks of this size, so a bad sector makes us lose only one block.
 const BLOCK_BYTES: usize = 4096;
 
+/// Frames begin at multiples of this many bytes.
+const FRAME_ALIGNMENT: usize = LENGTH_BYTES as usize;
+
 /// When we trim the unused zeros from the end of a segment, we keep this many in case the last record itself ends in
 /// zeros. The value exceeds the default request size limit.
 const TRAILING_ZEROS_MAX: u64 = 2 << 20;
@@ -30,6 +33,15 @@ pub enum Salvaged {
     Record(Record),
     /// Any number of records may be missing here.
     Gap,
+}
+
+/// What precedes the position that we are reading.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Preceding {
+    /// The running checksum, with which we can verify the next record.
+    Checksum(u32),
+    /// A gap that the caller already knows of. The next record can't be verified, and only provides a checksum.
+    ReportedGap,
 }
 
 /// Passes every record that can be verified to `found`, in the order of writing. Takes no lock and changes nothing.
@@ -51,27 +63,22 @@ pub(crate) fn salvage_files(
     paths: impl Iterator<Item = PathBuf>,
     found: &mut dyn FnMut(Salvaged),
 ) -> Result<(), Error> {
-    let mut crc = Some(0);
+    let mut preceding = Preceding::Checksum(0);
     let mut last_index = LogIndex::ZERO;
     for path in paths.map(Arc::<Path>::from) {
         let (bytes, used) = read_used(disk, &path)?;
         let mut offset = 0;
         if bytes.is_empty() {
-            crc = None;
+            preceding = Preceding::ReportedGap;
             found(Salvaged::Gap);
         }
         while offset < used {
             let Some((raw, next)) = frame(&bytes, offset) else {
-                if crc.take().is_some() {
+                if preceding != Preceding::ReportedGap {
+                    preceding = Preceding::ReportedGap;
                     found(Salvaged::Gap);
                 }
-                // There is no valid frame here, so skip ahead to look for the next frame. Frames begin at multiples of
-                // eight bytes.
-                let later = (offset + 1)
-                    .next_multiple_of(LENGTH_BYTES as usize)
-                    .min(bytes.len());
-                let zeros = bytes[later..].iter().take_while(|byte| **byte == 0).count();
-                offset = later + zeros - zeros % LENGTH_BYTES as usize;
+                offset = next_possible_frame(&bytes, offset);
                 continue;
             };
             let located = Located {
@@ -81,7 +88,10 @@ pub(crate) fn salvage_files(
                 crc: raw.crc,
                 data: bytes.slice(raw.data),
             };
-            let is_valid = crc.is_some_and(|crc| crc32c::crc32c_append(crc, &located.data) == raw.crc);
+            let is_valid = match preceding {
+                Preceding::Checksum(crc) => crc32c::crc32c_append(crc, &located.data) == raw.crc,
+                Preceding::ReportedGap => false,
+            };
             match located.record_after(last_index) {
                 Ok(record) if is_valid => {
                     if let Record::Entry(entry) = &record {
@@ -93,10 +103,19 @@ pub(crate) fn salvage_files(
             }
             // Move past the whole frame even if its record is invalid. If we searched inside the frame, we could
             // mistake the bytes of a client's value for WAL records.
-            (crc, offset) = (Some(raw.crc), next);
+            offset = next;
+            preceding = Preceding::Checksum(raw.crc);
         }
     }
     Ok(())
+}
+
+/// The next aligned position after `offset`, skipping length fields that are all zeros.
+fn next_possible_frame(bytes: &[u8], offset: usize) -> usize {
+    let aligned = (offset + 1).next_multiple_of(FRAME_ALIGNMENT).min(bytes.len());
+    let zeros = bytes[aligned..].iter().take_while(|byte| **byte == 0).count();
+    let empty_fields = zeros / FRAME_ALIGNMENT;
+    aligned + empty_fields * FRAME_ALIGNMENT
 }
 
 /// Parses the frame at `offset`. Returns its record, whose data range refers to `bytes`, and the next frame's offset.
@@ -104,9 +123,10 @@ fn frame(bytes: &[u8], offset: usize) -> Option<(RawRecord, usize)> {
     let start = offset + LENGTH_BYTES as usize;
     let (len, padding) = wire::frame_size(u64::from_le_bytes(bytes.get(offset..start)?.try_into().ok()?));
     let next = start.checked_add(usize::try_from(len + padding).ok()?)?;
-    let padded = bytes
-        .get(start..next)
-        .filter(|_| next.is_multiple_of(LENGTH_BYTES as usize))?;
+    if !next.is_multiple_of(FRAME_ALIGNMENT) {
+        return None;
+    }
+    let padded = bytes.get(start..next)?;
     let record = &padded[..len as usize];
     // The record's data field must end where the frame ends. We accept a record without a data field only if it is very
     // short, because only checksum records and empty snapshot records lack that field.
@@ -129,12 +149,12 @@ fn read_used(disk: &dyn Disk, path: &Path) -> Result<(Bytes, usize), Error> {
     let mut bytes = Vec::new();
     let mut offset = 0;
     // Skip the holes in the file. The space that was preallocated but never written is usually a hole.
-    while let Some(data) = file
-        .next_data(offset)
-        .unwrap_or(Some(offset))
-        .filter(|data| *data < len)
+    // If the search for data fails, we assume that there is no hole.
+    while let Some(data_offset) = file.next_data(offset).unwrap_or(Some(offset))
+        && data_offset < len
     {
-        offset = offset.max(data - data % BLOCK_BYTES as u64);
+        let block_start = data_offset - data_offset % BLOCK_BYTES as u64;
+        offset = offset.max(block_start);
         let mut block = [0; BLOCK_BYTES];
         let size = (len - offset).min(BLOCK_BYTES as u64) as usize;
         if file.read_at(&mut block[..size], offset).is_err() {

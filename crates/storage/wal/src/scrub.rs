@@ -81,12 +81,13 @@ impl Scrub {
                 file => Records::from_device(path.to_owned(), file.at("open", path)?, self.crc)?,
             },
         };
-        // Records beyond `end` may be half written.
+        // In the last segment, we stop at `end`, because later records may be half written.
         let end = (self.names.len() == 1).then_some(self.end);
         let pause_at = records.offset().saturating_add(bytes);
         while end.is_none_or(|end| records.offset() < end.offset)
             && let Some(located) = records.next()?
         {
+            // We only decode the record to see whether it is well-formed.
             located.record_after(LogIndex::ZERO)?;
             if records.offset() >= pause_at {
                 self.records = Some(records);
@@ -100,10 +101,13 @@ impl Scrub {
         };
         self.crc = records.crc();
         self.names.pop_front();
-        is_complete.then_some(()).ok_or(Error::Lost {
-            path: path.to_owned(),
-            offset,
-        })
+        if !is_complete {
+            return Err(Error::Lost {
+                path: path.to_owned(),
+                offset,
+            });
+        }
+        Ok(())
     }
 }
 

@@ -68,7 +68,9 @@ impl Run {
 
     /// An entry replaces those with the same or a higher index.
     fn add_entry(&mut self, entry: Entry) {
-        let kept = self.entries.partition_point(|kept| kept.index < entry.index);
+        let kept = self
+            .entries
+            .partition_point(|earlier| earlier.index < entry.index);
         self.entries.truncate(kept);
         if entry.index == self.first + kept as u64 {
             self.entries.push(entry);
@@ -98,6 +100,7 @@ fn files_from(disk: &dyn Disk, dir: &Path, first: LogIndex) -> Result<Vec<PathBu
             .filter_map(|file| Some((parse(&file.name)?, dir.join(&file.name)))),
     );
     copies.sort();
+    // The map keeps the last copy of each segment, which is the one with the highest number.
     let files = BTreeMap::from_iter(copies.into_iter().map(|((name, _), path)| (name, path)));
     let names = Vec::from_iter(files.keys().copied());
     Ok(match names.iter().rposition(|name| name.index <= first) {

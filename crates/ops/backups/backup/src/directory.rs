@@ -94,22 +94,31 @@ impl Target for Directory {
 
 /// Creates a directory and its parents durably, but never `root` itself.
 pub(crate) fn create_dir(dir: &Path, root: &Path) -> io::Result<()> {
-    let Some(parent) = dir.parent().filter(|_| dir != root && !dir.is_dir()) else {
+    if dir == root || dir.is_dir() {
+        return Ok(());
+    }
+    let Some(parent) = dir.parent() else {
         return Ok(());
     };
     create_dir(parent, root)?;
     match DirBuilder::new().mode(0o700).create(dir) {
-        Ok(()) => drop(open_new_dir(dir).and_then(|new| {
-            // Records hold no secret, and must reach every member that can use the target, whoever has written them.
-            if dir == root.join(crate::target::RECORDS_FOLDER) {
-                new.set_permissions(fs::metadata(root)?.permissions())?;
-            }
-            hand_over(&new, parent)
-        })),
+        Ok(()) => {
+            let _ = grant_access(dir, parent, root);
+        }
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
         Err(error) => return Err(error),
     }
     File::open(parent)?.sync_all()
+}
+
+/// Lets the members use `dir`, which we have just created.
+fn grant_access(dir: &Path, parent: &Path, root: &Path) -> io::Result<()> {
+    let new = open_new_dir(dir)?;
+    // Records hold no secret, and must reach every member that can use the target, whoever has written them.
+    if dir == root.join(crate::target::RECORDS_FOLDER) {
+        new.set_permissions(fs::metadata(root)?.permissions())?;
+    }
+    hand_over(&new, parent)
 }
 
 fn open_new_dir(dir: &Path) -> io::Result<File> {
@@ -121,11 +130,13 @@ fn open_new_dir(dir: &Path) -> io::Result<File> {
 /// the members get in. Only root can change a file's owner, so callers ignore failures.
 fn hand_over(new: &File, dir: &Path) -> io::Result<()> {
     let dir = fs::metadata(dir)?;
-    let is_shared = dir.uid() == 0 && dir.gid() != 0 && dir.mode() & 0o020 != 0;
+    let group_may_write = dir.mode() & 0o020 != 0;
+    let is_shared = dir.uid() == 0 && dir.gid() != 0 && group_may_write;
     fchown(new, Some(dir.uid()), is_shared.then(|| dir.gid()))?;
     if is_shared {
-        let own = new.metadata()?.mode() & 0o700;
-        new.set_permissions(Permissions::from_mode(own | own >> 3))?;
+        let owner_bits = new.metadata()?.mode() & 0o700;
+        let group_bits = owner_bits >> 3;
+        new.set_permissions(Permissions::from_mode(owner_bits | group_bits))?;
     }
     Ok(())
 }

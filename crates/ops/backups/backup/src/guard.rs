@@ -118,6 +118,7 @@ impl Guard {
             _ if location.is_bucket() || location.has_our_files().unwrap_or(false) => {}
             Known::New => location.mark()?,
             Known::Joined => match ask_peers() {
+                // A peer has used the target, so our volume may be missing. A mark would hide that.
                 Lookup::Found(()) => {}
                 Lookup::Absent => location.mark()?,
                 Lookup::Unknown(reason) => {

@@ -61,6 +61,13 @@ pub struct Gap {
     pub cause: &'static str,
 }
 
+/// Complete log files of one chain, without a gap. A run is a [`Span`] if there is a backup to replay it from.
+struct Run<'a> {
+    chain: Chain,
+    end: Point,
+    files: Vec<&'a LogFile>,
+}
+
 impl Archive {
     /// Lists the backups and the log files.
     pub fn inventory(&self) -> Result<Inventory, Error> {
@@ -153,7 +160,7 @@ impl Inventory {
     pub fn spans(&self) -> Vec<Span<'_>> {
         self.runs()
             .into_iter()
-            .filter_map(|(to, files)| self.span(to, files))
+            .filter_map(|run| self.span(run.end, run.files))
             .collect()
     }
 
@@ -168,10 +175,17 @@ impl Inventory {
         if !spans.is_sorted_by(continues) {
             return BTreeSet::new();
         }
-        let bases = (spans.iter()).flat_map(|span| span.bases.iter().map(|(_, base)| (span.chain, base.id)));
-        // The first entries of an empty cluster look the same in every history.
-        let certain = bases.filter(|(chain, id)| id.revision.0 > 1 || id.nonce == chain.root);
-        certain.map(|(_, id)| id).collect()
+        let mut linked = BTreeSet::new();
+        for span in &spans {
+            for (_, base) in &span.bases {
+                // The first entries of an empty cluster look the same in every history.
+                let has_writes = base.id.revision.0 > 1;
+                if has_writes || base.id.nonce == span.chain.root {
+                    linked.insert(base.id);
+                }
+            }
+        }
+        linked
     }
 
     /// The backups by date, except that those on the log archive are in the order of the log.
@@ -179,6 +193,7 @@ impl Inventory {
         let is_linked = |entry: &Entry| self.catalog.linked.contains(&entry.id);
         let mut linked = Vec::from_iter(self.catalog.entries.iter().filter(|entry| is_linked(entry)));
         linked.sort_by_key(|entry| entry.id.index);
+        // The linked backups trade places among themselves, and the others stay where they are.
         let mut linked = linked.into_iter();
         let entries = self.catalog.entries.iter();
         entries
@@ -192,56 +207,50 @@ impl Inventory {
             .collect()
     }
 
-    /// Groups the complete log files into unbroken runs, and returns each run with its end point.
-    fn runs(&self) -> Vec<(Point, Vec<&LogFile>)> {
-        let mut runs: Vec<(Point, Vec<&LogFile>)> = Vec::new();
+    /// Groups the complete log files into unbroken runs.
+    fn runs(&self) -> Vec<Run<'_>> {
+        let mut runs: Vec<Run<'_>> = Vec::new();
         for file in self.files.iter().filter(|file| file.is_complete()) {
             match runs.last_mut() {
-                Some((end, run))
-                    if run[0].folder.chain == file.folder.chain && file.from.index <= end.index =>
-                {
-                    *end = file.to.max(*end);
-                    run.push(file);
+                Some(run) if run.chain == file.folder.chain && file.from.index <= run.end.index => {
+                    run.end = file.to.max(run.end);
+                    run.files.push(file);
                 }
-                _ => runs.push((file.to, vec![file])),
+                _ => runs.push(Run {
+                    chain: file.folder.chain,
+                    end: file.to,
+                    files: vec![file],
+                }),
             }
         }
         runs
     }
 
+    /// The span of these consecutive files, which end at `to`, or `None` if there is no backup to replay them from.
     fn span<'a>(&'a self, to: Point, files: Vec<&'a LogFile>) -> Option<Span<'a>> {
         let chain = files[0].folder.chain;
-        let backups = || self.catalog.complete();
         // Backups from other histories may have the same indexes. We therefore only consider the backups from the one
         // at which this chain starts (its root) up to the next fork.
-        let root = |chain: Chain| {
-            backups()
-                .map(|(entry, _)| entry.id)
-                .find(|id| id.nonce == chain.root)
-        };
+        let root = self.root_of(chain);
         let mut chains = self.files.iter().map(|file| file.folder.chain);
-        let first = root(chain);
-        let fork = chains
-            .find(|later| later.is_fork && later.number > chain.number)
-            .and_then(root);
-        let linked = backups()
-            .filter(|(entry, _)| {
-                Some(entry.id) == first || Some(entry.id) > first && fork.is_none_or(|fork| entry.id < fork)
-            })
-            .filter_map(|(entry, manifest)| Some((manifest.point?, entry)));
-        let mut bases: Vec<_> = linked
-            .filter(|(point, entry)| {
-                files.iter().any(|file| {
-                    may_contain(
-                        file,
-                        &Point {
-                            time: entry.id.time,
-                            ..*point
-                        },
-                    )
-                })
-            })
-            .collect();
+        let next_fork = chains.find(|later| forks_after(*later, chain));
+        let fork_root = next_fork.and_then(|fork| self.root_of(fork));
+        let is_in_history = |id: BackupId| {
+            let is_after_root = root.is_none_or(|root| id > root);
+            let is_before_fork = fork_root.is_none_or(|fork_root| id < fork_root);
+            Some(id) == root || (is_after_root && is_before_fork)
+        };
+        let mut bases: Vec<(Point, &Entry)> = Vec::new();
+        for (entry, manifest) in self.catalog.complete() {
+            let Some(point) = manifest.point else { continue };
+            let when_copied = Point {
+                time: entry.id.time,
+                ..point
+            };
+            if is_in_history(entry.id) && files.iter().any(|file| may_contain(file, &when_copied)) {
+                bases.push((point, entry));
+            }
+        }
         // A backup can't be younger than the entries that follow it, whatever its clock has said.
         for (point, _) in &mut bases {
             let next = files.iter().find(|file| file.to.index > point.index);
@@ -257,6 +266,12 @@ impl Inventory {
             files,
             bases,
         })
+    }
+
+    /// The backup at which `chain` starts, unless it is missing or incomplete.
+    fn root_of(&self, chain: Chain) -> Option<BackupId> {
+        let mut ids = self.catalog.complete().map(|(entry, _)| entry.id);
+        ids.find(|id| id.nonce == chain.root)
     }
 
     /// Whether `backup` is the only backup from which the end of the log archive can be restored.
@@ -275,18 +290,20 @@ impl Inventory {
                 .first()
                 .map(|file| file.from)
                 .or_else(|| Some(self.catalog.entries.last()?.point()));
-            let cause = "lost-file";
-            return from
-                .zip(self.stranded())
-                .map(|(from, to)| Gap { from, to, cause })
-                .into_iter()
-                .collect();
+            if let (Some(from), Some(to)) = (from, self.stranded()) {
+                gaps.push(Gap {
+                    from,
+                    to,
+                    cause: "lost-file",
+                });
+            }
+            return gaps;
         };
         gaps.extend(self.lost_beginning(None, before));
         for after in &spans[1..] {
             let cause = match after.chain == before.chain {
                 true => Some("lost-file"),
-                false if after.chain.is_fork && after.chain.number > before.chain.number => Some("fork"),
+                false if forks_after(after.chain, before.chain) => Some("fork"),
                 // Two members may start a chain at the same time, so a new chain doesn't always mean a gap.
                 false => (after.from.index > before.to.index).then_some("not-archived"),
             };
@@ -315,12 +332,13 @@ impl Inventory {
             true => from.index < span.from.index,
             // A lost file from another chain isn't always a gap. Two members may begin a chain at the same time, and
             // one of these chains is then never continued.
-            false => from.index < span.from.index || span.chain.is_fork && span.chain.number > chain.number,
+            false => from.index < span.from.index || forks_after(span.chain, chain),
         };
         let from = self
             .lost
             .iter()
-            .filter(|file| previous < Some(file.folder.chain) && file.folder.chain <= span.chain)
+            .filter(|file| previous.is_none_or(|previous| previous < file.folder.chain))
+            .filter(|file| file.folder.chain <= span.chain)
             .filter_map(|file| self.span(file.to, vec![file]))
             .find(|lost| is_before(&lost.from, lost.chain))?
             .from;
@@ -334,29 +352,28 @@ impl Inventory {
     /// Returns the end point of the newest log files if they can't be replayed, because they are truncated or missing
     /// or because no backup leads to them. In that case the cluster needs a new backup.
     pub fn stranded(&self) -> Option<Point> {
-        let last = self.runs().pop();
+        let last_run = self.runs().pop();
         // Ignore a failed upload if other files already cover its entries.
-        let is_later = |own: Chain, to: Point| {
-            last.as_ref().is_none_or(|(end, run)| {
-                let chain = run[0].folder.chain;
-                own >= chain && to.index > end.index || own.is_fork && own.number > chain.number
+        let is_after_last_run = |chain: Chain, to: Point| {
+            last_run.as_ref().is_none_or(|run| {
+                (chain >= run.chain && to.index > run.end.index) || forks_after(chain, run.chain)
             })
         };
-        let cut = self
+        let truncated = self
             .files
             .iter()
             .filter(|file| !file.is_unfinished && !file.is_complete())
-            .filter(|file| last.is_some() || file.to.index > file.from.index);
-        let ends = cut
+            .filter(|file| last_run.is_some() || file.to.index > file.from.index);
+        let lost_end = truncated
             .map(|file| (file.folder.chain, file.to))
-            .chain(self.announced_end());
-        let end = ends
-            .filter(|(chain, to)| is_later(*chain, *to))
+            .chain(self.announced_end())
+            .filter(|(chain, to)| is_after_last_run(*chain, *to))
             .map(|(_, to)| to)
             .max();
-        end.or_else(|| {
-            let (end, files) = last?;
-            self.span(end, files).is_none().then_some(end)
+        lost_end.or_else(|| {
+            let Run { end, files, .. } = last_run?;
+            let lacks_backup = self.span(end, files).is_none();
+            lacks_backup.then_some(end)
         })
     }
 
@@ -403,11 +420,11 @@ impl Inventory {
             .iter()
             .filter(|entry| resets.contains(&entry.id));
         for end in gaps.map(|gap| gap.from).chain(backups.map(Entry::point)) {
-            if !self.is_given_up(end)
-                && !open
-                    .iter()
-                    .any(|loss| loss.accepted().excuses(self.cluster_id, end))
-            {
+            // A loss includes `end` if accepting the loss would excuse it.
+            let is_listed = open
+                .iter()
+                .any(|loss| loss.accepted().excuses(self.cluster_id, end));
+            if !self.is_given_up(end) && !is_listed {
                 open.push(Loss {
                     end,
                     cluster_id: self.cluster_id,
@@ -489,6 +506,7 @@ impl Inventory {
     /// Times only decide between histories.
     pub(crate) fn backup_after(&self, point: Option<Point>, time: i64) -> Option<&Entry> {
         let starts = self.history_starts();
+        // Whether the state with the earlier date is nevertheless further along in the same history.
         let is_ahead = |early: Point, late: Point| {
             early.index > late.index
                 && early.revision >= late.revision
@@ -562,7 +580,7 @@ impl Inventory {
         let resets = pairs.filter(|&(before, id)| {
             Some(before) == last_before
                 || is_root_of_fork(id)
-                || falls_behind_log(before, id) && !self.catalog.linked.contains(&id)
+                || (falls_behind_log(before, id) && !self.catalog.linked.contains(&id))
                 || follows_loss(before, id)
         });
         resets.last().map(|(_, id)| id)
@@ -575,7 +593,11 @@ impl Inventory {
         let first = self.first_after_reset();
         // Always keep the backup from which the end of the log archive is replayed. A backup with a later timestamp
         // isn't necessarily a substitute, because that timestamp could be wrong.
-        let last_base = self.spans().last().and_then(|span| Some(span.bases.last()?.1.id));
+        let last_base = self
+            .spans()
+            .last()
+            .and_then(|span| span.bases.last())
+            .map(|(_, base)| base.id);
         for (entry, reasons) in plan.iter_mut().filter(|(_, reasons)| reasons.is_empty()) {
             match first {
                 Some(first) if entry.id < first && entry.manifest().is_some() => reasons.push("before-reset"),
@@ -603,11 +625,12 @@ impl Inventory {
             Some((span.chain, point.index))
         };
         let mut needed: Vec<(Chain, LogIndex)> = spans.iter().filter_map(first_needed).collect();
-        needed.extend(
-            spans
-                .last()
-                .and_then(|span| Some((span.chain, span.bases.last()?.0.index))),
-        );
+        // The end of the log archive must always be restorable.
+        if let Some(span) = spans.last()
+            && let Some((last_base, _)) = span.bases.last()
+        {
+            needed.push((span.chain, last_base.index));
+        }
         // Also keep the file that ends exactly at a backup, because an idle cluster continues the chain from it.
         let is_needed = |file: &LogFile| {
             needed
@@ -643,6 +666,11 @@ impl Inventory {
         }
         expired
     }
+}
+
+/// Whether `chain` comes after `earlier`, and begins another history.
+fn forks_after(chain: Chain, earlier: Chain) -> bool {
+    chain.is_fork && chain.number > earlier.number
 }
 
 /// Whether `point` could lie within the file, judging by the file's name. Only a replay can check the fingerprint of an

@@ -21,6 +21,7 @@ use crate::target::RECORDS_FOLDER;
 pub struct Replacements {
     /// The records that haven't been reversed.
     records: BTreeSet<Record>,
+    /// The names of all files in the folder.
     names: BTreeSet<String>,
 }
 
@@ -109,12 +110,13 @@ impl Archive {
     /// If the records can't be listed. Writing them may fail silently, and the next call tries again.
     pub fn exchange_records(&self, mut standing: Standing) -> Result<Standing, Error> {
         let found = self.location.replacements()?;
-        (found.recorded_for(self.cluster_id)).for_each(|new| standing.note_replaced_by(ClusterId(new)));
-        for name in self
-            .record_names(&standing)
-            .filter(|name| !found.names.contains(name))
-        {
-            let _ = self.write_record(&name);
+        for new in found.recorded_for(self.cluster_id) {
+            standing.note_replaced_by(ClusterId(new));
+        }
+        for name in self.record_names(&standing) {
+            if !found.names.contains(&name) {
+                let _ = self.write_record(&name);
+            }
         }
         Ok(standing)
     }

@@ -49,7 +49,7 @@ struct Files {
 struct Log {
     summary: Summary,
     /// The snapshot records from which a member can start, oldest first.
-    valid: Vec<SnapshotRecord>,
+    snapshots: Vec<SnapshotRecord>,
 }
 
 /// Checks the member whose data directory is `dir`. Pass `wal_dir` if the WAL isn't in its default place.
@@ -172,14 +172,14 @@ fn examine(dir: &Path, files: &Files, progress: OnProgress<'_>) -> Result<Report
     }
     if recorded.contains(&Doubt::CannotFollow) {
         let found = "the member has stopped because its cluster can't continue from these files";
-        report.problems.push(problem(&found, true));
+        report.problems.push(format!("{found}; {REPAIR}"));
     }
     check_snapshot_files(files, &mut report)?;
     if let Some(db) = &db {
         check_data_file(files, db, log.as_ref(), &mut report, progress);
         if mvcc::damage_marker(dir, db).is_some_and(|marker| marker.exists()) {
             let found = "the member has found a damaged row in the data file while it was running";
-            report.problems.push(problem(&found, true));
+            report.problems.push(format!("{found}; {REPAIR}"));
         }
     }
     Ok(report)
@@ -248,8 +248,8 @@ fn read_log(files: &Files) -> Result<Log, String> {
         ));
     }
     let summary = wal::check(disk, dir).map_err(|error| problem(&error, error.is_damage()))?;
-    let (valid, _) = wal::valid_snapshot_records(disk, dir).map_err(|error| error.to_string())?;
-    Ok(Log { summary, valid })
+    let (snapshots, _) = wal::valid_snapshot_records(disk, dir).map_err(|error| error.to_string())?;
+    Ok(Log { summary, snapshots })
 }
 
 fn describe_log(files: &Files, log: &Log, report: &mut Report) {
@@ -316,7 +316,7 @@ fn check_data_file(files: &Files, db: &Db, log: Option<&Log>, report: &mut Repor
     match schema::consistent_index(&db.snapshot()) {
         Ok((applied, term)) => {
             report.facts.push(("applied entry", json!(applied)));
-            if let Err(text) = compare(files, log, db, applied, term, report) {
+            if let Err(text) = check_fits_wal(files, log, db, applied, term, report) {
                 report.problems.push(text);
             }
         }
@@ -409,22 +409,22 @@ fn note_alarms(rows: &bbolt::Snapshot, report: &mut Report) -> Result<(), mvcc::
 
 /// Checks that the WAL and the data file belong together, and that the WAL has every entry that the data file hasn't
 /// applied yet.
-fn compare(
+fn check_fits_wal(
     files: &Files,
     log: &Log,
-    file: &Db,
+    db: &Db,
     applied: LogIndex,
     term: Term,
     report: &mut Report,
 ) -> Result<(), String> {
     let disk = &*files.disk;
     let dir = &*files.wal_dir;
-    let db = files.db.display();
-    let newest = log.valid.last().cloned().unwrap_or_default();
+    let path = files.db.display();
+    let newest = log.snapshots.last().cloned().unwrap_or_default();
     let last = log.summary.last_index.max(newest.index);
     if applied > last {
         return Err(format!(
-            "the WAL in {} ends at entry {last}, but {db} has entries up to {applied}; bring back the missing segments, or \
+            "the WAL in {} ends at entry {last}, but {path} has entries up to {applied}; bring back the missing segments, or \
              {REPAIR}",
             dir.display()
         ));
@@ -441,31 +441,31 @@ fn compare(
             return check_received(files, &received);
         }
         return Err(format!(
-            "the WAL in {} lacks entries after {applied}, where {db} ends, or a restore lies between the two; bring back the \
+            "the WAL in {} lacks entries after {applied}, where {path} ends, or a restore lies between the two; bring back the \
              right files, or {REPAIR}",
             dir.display()
         ));
     };
-    let rows = schema::members(&file.snapshot()).map_err(|error| error.to_string())?;
+    let rows = schema::members(&db.snapshot()).map_err(|error| error.to_string())?;
     let members: Vec<MemberId> = rows.iter().map(|row| row.id).collect();
     let entries = wal::read(disk, dir, &before)
         .map_err(|error| error.to_string())?
         .entries;
     if applied > LogIndex::ZERO && wal::has_other_members(&before, &entries, &members) {
         return Err(format!(
-            "{db} belongs to another cluster than the WAL in {}; bring the right files together, or {REPAIR}",
+            "{path} belongs to another cluster than the WAL in {}; bring the right files together, or {REPAIR}",
             dir.display()
         ));
     }
     if newest.index > applied {
         report.notes.push(format!(
-            "{db} is older than the newest snapshot, at entry {}; the next start reads the missing entries from the WAL",
+            "{path} is older than the newest snapshot, at entry {}; the next start reads the missing entries from the WAL",
             newest.index
         ));
     }
     match term_of(files, applied).map_err(|error| error.to_string())? {
         Some(found) if term != Term::ZERO && found != term => Err(format!(
-            "entry {applied} has term {found} in the WAL and term {term} in {db}, so they belong to different members; \
+            "entry {applied} has term {found} in the WAL and term {term} in {path}, so they belong to different members; \
              bring the right files together, or {REPAIR}"
         )),
         _ => Ok(()),
@@ -484,7 +484,7 @@ fn check_received(files: &Files, path: &Path) -> Result<(), String> {
     }
 }
 
-/// The term of an entry in the WAL.
+/// The term of an entry in the WAL. If the entry was overwritten, its last record counts.
 fn term_of(files: &Files, index: LogIndex) -> Result<Option<Term>, wal::Error> {
     let mut records = Records::open_from(&*files.disk, &files.wal_dir, index)?;
     let mut term = None;

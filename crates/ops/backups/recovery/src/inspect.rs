@@ -48,7 +48,9 @@ fn load(path: &Path, wal: Option<PathBuf>, scratch: &Path, facts: &mut Facts) ->
     };
     match &local.files {
         Files::InUse => return Err(Error::InUse(dirs.data_file())),
-        Files::Damaged(text) => drop(facts.insert("problem".into(), json!(text))),
+        Files::Damaged(text) => {
+            facts.insert("problem".into(), json!(text));
+        }
         Files::Empty | Files::Intact(_) => {}
     }
     if let Some(id) = local.cluster_id {

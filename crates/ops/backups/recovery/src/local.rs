@@ -194,13 +194,14 @@ impl Local {
             .snapshot()
             .cursor(schema::KEY.as_bytes(), bbolt::Wait::Block)
             .ok()?;
-        let mut row = cursor.last().ok()??;
+        let (_, mut value) = cursor.last().ok()??;
         loop {
+            let write = KeyValue::decode(value).ok()?;
             // A deletion is stored as a bare key.
-            match KeyValue::decode(row.1).ok()? {
-                put if put.version > 0 => return Some(put),
-                _ => row = cursor.prev().ok()??,
+            if write.version > 0 {
+                return Some(write);
             }
+            (_, value) = cursor.prev().ok()??;
         }
     }
 
@@ -212,7 +213,7 @@ impl Local {
             .db
             .as_ref()
             .and_then(|db| crate::new_cluster::revision_of(&db.snapshot()).ok());
-        stored > Some(revision)
+        stored.is_some_and(|stored| stored > revision)
             || self
                 .survivor()
                 .is_some_and(|survivor| survivor.entries.iter().any(is_later_write))
@@ -227,24 +228,25 @@ impl Local {
         progress: &mut dyn FnMut(u64),
     ) -> Option<(Survivor, Remains)> {
         let db = self.db.clone()?;
-        let applied = schema::consistent_index(&db.snapshot()).ok()?;
+        let (applied, applied_term) = schema::consistent_index(&db.snapshot()).ok()?;
         let rows = schema::members(&db.snapshot()).ok()?;
         let is_own = |id| rows.iter().any(|row| row.id == id) || members.is_removed(id);
-        if applied.0 == LogIndex::ZERO
+        if applied == LogIndex::ZERO
             || !self.member_id.is_none_or(is_own)
             || is_known_as_damaged(dirs, &db).ok()?
             || !db.check_with_progress(progress).is_empty()
         {
             return None;
         }
+        // Loading the keys finds damage that leaves the page structure valid.
         mvcc::Store::open(db, mvcc::StoreOptions::default()).ok()?;
-        let mut remains = dirs.remains_after(applied).ok()??;
+        let mut remains = dirs.remains_after((applied, applied_term)).ok()??;
         let entries = std::mem::take(&mut remains.entries);
-        let commit = remains.commit.clamp(applied.0, remains.reached);
+        let commit = remains.commit.clamp(applied, remains.reached);
         members.add_entries(&entries, commit);
         let survivor = Survivor {
             data_file: dirs.data_file(),
-            applied,
+            applied: (applied, applied_term),
             commit,
             last_request: last_request(remains.last_request.iter().chain(&entries), commit),
             entries,
@@ -253,6 +255,8 @@ impl Local {
         Some((survivor, remains))
     }
 
+    /// Checks the data file and the WAL, and returns any damage as an error. Even then, it fills in `db` and
+    /// `has_damaged_data_file`, from which the caller decides what can be saved.
     fn examine(
         &mut self,
         dirs: &Directories,
@@ -266,7 +270,7 @@ impl Local {
         // belonged to this WAL. A missing data file then doesn't count as damage.
         let has_wal = wal::exists(disk, &wal_dir)? && !dirs.exists(&wal_dir.join(wal::JOIN_MARKER))?;
         let is_member = has_wal && !wal::awaits_join(disk, &dirs.data.join("member/wal"));
-        let mut applied = open(dirs, &path)
+        let (mut applied, mut applied_term) = open(dirs, &path)
             .and_then(|db| {
                 self.db = db;
                 read_rows(self.db.as_ref(), members)
@@ -276,7 +280,7 @@ impl Local {
                 self.has_damaged_data_file = is_member && !is_locked;
             })?;
         if !has_wal {
-            return match applied.0 {
+            return match applied {
                 LogIndex::ZERO => Ok(Files::Empty),
                 _ => Err(Error::Damaged(format!(
                     "there is no WAL in {} (check --wal-dir)",
@@ -287,13 +291,15 @@ impl Local {
         let (records, _) = wal::valid_snapshot_records(disk, &wal_dir)?;
         let newest = records.last().map_or(LogIndex::ZERO, |record| record.index);
         let mut db = self.db.clone();
+        // Prefer a newer data file that was received from the leader, but not installed yet.
         let received = snapfile::db_path(&disk::parent(&path), newest);
-        if newest > applied.0 && dirs.exists(&received)? {
+        if newest > applied && dirs.exists(&received)? {
             db = open(dirs, &received)?;
-            (applied, path) = (read_rows(db.as_ref(), members)?, received);
+            (applied, applied_term) = read_rows(db.as_ref(), members)?;
+            path = received;
         }
         let damaged = |text: &str| Error::Damaged(format!("{} {text}", path.display()));
-        let start = wal::snapshot_record_before(disk, &wal_dir, applied.0)?;
+        let start = wal::snapshot_record_before(disk, &wal_dir, applied)?;
         let Some(db) = db else {
             self.has_damaged_data_file = is_member;
             return Err(damaged("is missing"));
@@ -307,20 +313,20 @@ impl Local {
         } = wal::read(disk, &wal_dir, &start)?;
         let rows = schema::members(&db.snapshot())?;
         let in_file: Vec<MemberId> = rows.iter().map(|row| row.id).collect();
-        if applied.0 > LogIndex::ZERO && wal::has_other_members(&start, &entries, &in_file) {
+        if applied > LogIndex::ZERO && wal::has_other_members(&start, &entries, &in_file) {
             return Err(damaged("belongs to another cluster than the WAL"));
         }
         let commit = hard_state
             .commit
             .min(entries.last().map_or(LogIndex::ZERO, |entry| entry.index))
-            .max(applied.0);
+            .max(applied);
         // An idle member may have no request after its last snapshot record, so fall back to the earlier part of the
         // WAL.
         let last_request = last_request(entries.iter(), commit).or_else(|| {
-            let remains = dirs.remains_after(applied).ok()??;
+            let remains = dirs.remains_after((applied, applied_term)).ok()??;
             last_request(remains.last_request.iter(), commit)
         });
-        let later = entries.split_off(entries.partition_point(|entry| entry.index <= applied.0));
+        let later = entries.split_off(entries.partition_point(|entry| entry.index <= applied));
         members.add_entries(&later, commit);
         // A data file from etcd 3.5 may lack members or list a voter as a learner, so add the WAL's voters too.
         for id in start.conf_state.iter().flat_map(|state| &state.voters) {
@@ -329,10 +335,12 @@ impl Local {
                 ..state_machine::Member::default()
             });
         }
-        let in_wal = entries
+        let (wal_index, wal_term) = entries
             .last()
             .map_or((start.index, start.term), |entry| (entry.index, entry.term));
-        if in_wal.0 != applied.0 || ![Term::ZERO, in_wal.1].contains(&applied.1) {
+        // The term is zero if the data file doesn't record it.
+        let terms_differ = applied_term != Term::ZERO && applied_term != wal_term;
+        if wal_index != applied || terms_differ {
             return Err(damaged("has entries that the WAL lacks"));
         }
         if let Some(violation) = db.check_with_progress(progress).first() {
@@ -347,19 +355,19 @@ impl Local {
         }
         // Also load the keys, as a starting member does. Damage inside a large value leaves the page structure valid,
         // so it only shows up at this stage.
-        if applied.0 > LogIndex::ZERO
+        if applied > LogIndex::ZERO
             && let Err(error) = mvcc::Store::open(db, mvcc::StoreOptions::default())
         {
             self.has_damaged_data_file = is_member && path == dirs.data_file();
             return Err(error.into());
         }
-        if applied.0 == LogIndex::ZERO && later.is_empty() {
+        if applied == LogIndex::ZERO && later.is_empty() {
             // The files belong to a new member that has not received any data yet.
             return Ok(Files::Empty);
         }
         Ok(Files::Intact(Survivor {
             data_file: path,
-            applied: in_wal,
+            applied: (wal_index, wal_term),
             commit,
             entries: later,
             last_request,
@@ -402,7 +410,7 @@ pub(crate) fn open(dirs: &Directories, path: &Path) -> Result<Option<Db>, Error>
     Ok(Some(dirs.open_read_only(path)?))
 }
 
-/// Returns the consistent index and its term.
+/// Adds the data file's members to `members`, and returns its consistent index and term.
 fn read_rows(db: Option<&Db>, members: &mut Members) -> Result<(LogIndex, Term), Error> {
     let Some(rows) = db.map(Db::snapshot) else {
         return Ok((LogIndex::ZERO, Term::ZERO));
@@ -411,6 +419,7 @@ fn read_rows(db: Option<&Db>, members: &mut Members) -> Result<(LogIndex, Term),
     Ok(schema::consistent_index(&rows)?)
 }
 
+/// The cluster and member IDs at the start of a WAL.
 pub(crate) fn identity(dirs: &Directories, wal_dir: &Path) -> Option<Metadata> {
     let mut records = Records::open(&*dirs.disk, wal_dir).ok()?;
     loop {

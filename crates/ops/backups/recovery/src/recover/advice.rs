@@ -321,9 +321,10 @@ impl Recovery<'_> {
     /// Helps to choose between this member and the other cluster at `url`, with the likelier choice first.
     fn about_other_cluster(&self, url: &str) -> String {
         // Name that cluster, because the settings may lead to several.
-        let listed = self.listed_urls.get(url).into_iter().flatten();
-        let urls = Vec::from_iter(listed.filter(|url| **url != self.own_client_url()).cloned()).join(",");
-        let join = self.rejoin_command(&urls, "");
+        let own_url = self.own_client_url();
+        let mut their_urls = self.listed_urls.get(url).cloned().unwrap_or_default();
+        their_urls.retain(|listed| *listed != own_url);
+        let join = self.rejoin_command(&their_urls.join(","), "");
         let probes = &self.seen.probes;
         let has_leader = probes
             .iter()
@@ -332,8 +333,7 @@ impl Recovery<'_> {
         if self.has_replaced_cluster_at(url) {
             return format!(
                 "This member was recovered from that cluster, which should have stayed down. Stop its members now, and on \
-                 each of their machines, run: mainstay rejoin {}",
-                self.own_client_url()
+                 each of their machines, run: mainstay rejoin {own_url}"
             );
         } else if !has_leader {
             return "It has no leader, so it can't be joined. If it can't get its quorum back, stop all members, including \
@@ -427,9 +427,10 @@ impl Recovery<'_> {
 
     /// The member's client URL, preferably one that other machines can reach.
     fn own_client_url(&self) -> String {
-        let urls = self.own_client_urls().into_iter();
-        urls.min_by_key(|url| membership::plan::is_loopback(std::slice::from_ref(url)))
-            .unwrap_or_default()
+        let urls = self.own_client_urls();
+        let is_loopback = |url: &String| membership::plan::is_loopback(std::slice::from_ref(url));
+        let reachable = urls.iter().find(|url| !is_loopback(url));
+        reachable.or(urls.first()).cloned().unwrap_or_default()
     }
 
     pub(super) fn steps_for_new_cluster(
@@ -512,8 +513,9 @@ impl Recovery<'_> {
             .values()
             .flatten()
             .any(|url| *url == self.own_client_url());
-        // Unlike `member add`, this makes sure that the new member will find the others at their listed peer URLs.
+        // `--resume` continues a replacement whose old member has already been removed.
         let flag = if is_listed { "" } else { " --resume" };
+        // Unlike `member add`, this makes sure that the new member will find the others at their listed peer URLs.
         let words = format!(
             "member replace {name} --peer-urls={}{flag}",
             installation::quote(&peer_urls)

@@ -32,6 +32,7 @@ impl Recovery<'_> {
                 .map_err(|obstacle| Refusal::NoRepair(obstacle.to_string()))?;
             self.show("Repair", format!("The data comes from {source}."));
             self.set_owner(&copy)?;
+            // Close the damaged file before it is replaced.
             self.seen.local.db = None;
             outcome.damaged_file =
                 repair::install(&self.dirs, &copy, aside::Reason::Rebuild, staging::unix_ms())?;
@@ -112,7 +113,10 @@ impl Sources for Backups<'_> {
     }
 
     fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
-        self.archive()?.as_ref().map_or(Ok(None), repair::newest_backup)
+        match self.archive()? {
+            Some(archive) => repair::newest_backup(&archive),
+            None => Ok(None),
+        }
     }
 
     fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {

@@ -144,7 +144,7 @@ impl Recovery<'_> {
         let best = survivors
             .filter_map(|probe| Some((probe.response.revision()?, &probe.member)))
             .max();
-        if let Some(((revision, name), own)) = best.zip(self.own_revision())
+        if let (Some((revision, name)), Some(own)) = (best, self.own_revision())
             && revision > own
         {
             self.show(
@@ -229,10 +229,10 @@ impl Recovery<'_> {
             }
             (Source::Survivor, None) => "writes that this member has not received".to_owned(),
             (Source::Backup, None) => "all later writes, if there were any".to_owned(),
-            (_, Some(remains)) if plan.others.is_empty() => self.loss(remains),
+            (_, Some(remains)) if plan.others.is_empty() => self.describe_wal_loss(remains),
             (_, Some(remains)) => format!(
                 "{}. Another member may have more: compare the plans.",
-                self.loss(remains)
+                self.describe_wal_loss(remains)
             ),
         };
         for (id, end) in &self.sources.replacement_ends {
@@ -248,7 +248,7 @@ impl Recovery<'_> {
     }
 
     /// Describes which writes are lost because of the damaged WAL.
-    fn loss(&self, remains: &Remains) -> String {
+    fn describe_wal_loss(&self, remains: &Remains) -> String {
         let archived = self.sources.newest.map(|newest| newest.index).unwrap_or_default();
         let reached = remains.reached;
         let end = remains.end.max(archived);

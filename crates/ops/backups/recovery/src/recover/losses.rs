@@ -19,6 +19,13 @@ pub(super) struct Lost {
     flags: String,
 }
 
+/// How the WAL's entry at some index compares with the archived entry.
+#[derive(PartialEq)]
+enum WalEntry {
+    Same,
+    Different,
+}
+
 impl Recovery<'_> {
     /// Shows and remembers the losses that nobody has accepted. `inventory` is that of the cluster with this ID.
     pub(super) fn note_losses(&mut self, cluster_id: ClusterId, inventory: &Inventory) {
@@ -34,7 +41,7 @@ impl Recovery<'_> {
                 true => inventory.flag_for(loss.end),
                 false => format!("--cluster-id={:x} --at=latest", loss.cluster_id),
             };
-            let remedy = match self.continues(&loss) {
+            let remedy = match self.has_end_of(&loss) {
                 true => "This member still has that data, and perhaps more.".to_owned(),
                 false => format!("{flags} restores that state."),
             };
@@ -116,29 +123,33 @@ impl Recovery<'_> {
         }
         let is_behind =
             !self.has_entry(&end) && !local.has_writes_after(end.index, end.revision.saturating_sub(1));
-        is_behind || self.has_other_entry(end) == Some(true)
+        is_behind || self.compare_wal_entry(end) == Some(WalEntry::Different)
     }
 
     /// Whether this member still has data that its cluster has lost. The newer backups then come from the members
     /// that lost it.
     pub(super) fn holds_lost_data(&self) -> bool {
-        self.sources.lost.iter().any(|lost| self.continues(&lost.loss))
+        self.sources.lost.iter().any(|lost| self.has_end_of(&lost.loss))
     }
 
     /// Whether this member certainly has the last entry of the lost data.
-    fn continues(&self, loss: &Loss) -> bool {
-        let has_end = self.has_entry(&loss.end) || self.has_other_entry(loss.end) == Some(false);
+    fn has_end_of(&self, loss: &Loss) -> bool {
+        let has_end = self.has_entry(&loss.end) || self.compare_wal_entry(loss.end) == Some(WalEntry::Same);
         self.seen.local.cluster_id == Some(ClusterId(loss.cluster_id)) && has_end
     }
 
-    /// Whether the WAL has another entry at the index of `point`, or `None` if we can't find out.
-    fn has_other_entry(&self, point: Point) -> Option<bool> {
+    /// Compares `point` with the WAL's entry at the same index. Returns `None` if we can't find out.
+    fn compare_wal_entry(&self, point: Point) -> Option<WalEntry> {
         let disk = &*self.dirs.disk;
         let dir = self.dirs.wal_dir();
         let start = wal::snapshot_record_before(disk, &dir, point.index).ok()??;
         let entries = wal::read(disk, &dir, &start).ok()?.entries;
         let own = entries.iter().find(|entry| entry.index == point.index)?;
-        (point.fingerprint != 0).then(|| backup::fingerprint(own) != point.fingerprint)
+        match point.fingerprint {
+            0 => None,
+            archived if archived == backup::fingerprint(own) => Some(WalEntry::Same),
+            _ => Some(WalEntry::Different),
+        }
     }
 
     pub(super) fn local_revision(&self) -> Option<Revision> {

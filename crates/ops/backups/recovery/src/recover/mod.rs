@@ -336,6 +336,7 @@ impl<'a> Recovery<'a> {
             return Err(refusal.into());
         }
         self.read_sources()?;
+        // The backup may list members that we didn't know of.
         self.probe();
         let planned = self.seen.plan();
         self.check_losses(&planned)?;
@@ -401,6 +402,7 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
+    /// Finishes a committed swap, and returns the directories that hold the old files.
     fn finish(&self) -> Result<Vec<PathBuf>, Error> {
         let old = self
             .dirs
@@ -426,12 +428,12 @@ impl<'a> Recovery<'a> {
         };
         // Fail only if another process holds the lock. We ignore other errors, because some network file systems can't
         // lock a directory, and that must not prevent a recovery.
-        let is_taken = || matches!(dir.try_lock(), Err(TryLockError::WouldBlock));
-        // `is_at_work` holds the lock for a moment.
-        if is_taken() {
+        let fails_to_lock = || matches!(dir.try_lock(), Err(TryLockError::WouldBlock));
+        // `is_at_work` holds the lock for a moment, so try twice. Locking again does no harm if we have the lock.
+        if fails_to_lock() {
             thread::sleep(LOCK_PAUSE);
         }
-        if is_taken() {
+        if fails_to_lock() {
             return Err(Refusal::OtherRecovery(path.clone()).into());
         }
         self.lock = Some(dir);
@@ -494,9 +496,10 @@ impl<'a> Recovery<'a> {
         if self.dirs.data.join("snap/db").exists() {
             return Err(Refusal::InsideDataDir(self.dirs.data.clone()));
         }
-        self.dirs
-            .nested_data_dir()
-            .map_or(Ok(()), |path| Err(Refusal::AboveDataDir(path)))
+        if let Some(path) = self.dirs.nested_data_dir() {
+            return Err(Refusal::AboveDataDir(path));
+        }
+        Ok(())
     }
 
     /// Fails if the command seems to be running without the member's settings, because it would then use the wrong

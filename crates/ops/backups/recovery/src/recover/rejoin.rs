@@ -103,6 +103,7 @@ impl Recovery<'_> {
             };
             return format!("damaged files, whose keys can't be counted{wal}");
         };
+        // As in a range request, these bounds mean all keys.
         let keys = store.reader().count(b"\0", b"\0", store.revision());
         let later = match local.survivor().map_or(0, |survivor| survivor.entries.len()) {
             0 => String::new(),
@@ -165,6 +166,7 @@ impl Recovery<'_> {
             }
         }
         let own = self.own_client_urls();
+        // If any URL uses TLS, leave out those that don't.
         let has_tls = urls.iter().any(|url| url.starts_with("https://"));
         urls.retain(|url| !own.contains(url) && url.starts_with("https://") == has_tls);
         urls.sort_unstable();

@@ -49,9 +49,10 @@ pub(super) struct Sources {
 
 impl Recovery<'_> {
     pub(super) fn read_sources(&mut self) -> Result<(), Error> {
-        if std::mem::replace(&mut self.sources.is_read, true) {
+        if self.sources.is_read {
             return Ok(());
         }
+        self.sources.is_read = true;
         let can_do_without = self.has_snapshot_file()
             || (self.seen.local.db.is_some()
                 && self.seen.local.files != Files::Empty
@@ -168,6 +169,7 @@ impl Recovery<'_> {
                 .check_archived(cluster_id)
                 .and_then(|()| self.restore(&archive, &inventory, may_be_ahead));
         }
+        // Keep the archive even if the restore has failed, because the findings describe it.
         self.sources.archive = Some(archive);
         restored
     }

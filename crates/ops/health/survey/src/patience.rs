@@ -27,7 +27,7 @@ impl Patience {
         self.0 * 2
     }
 
-    /// For a request of which we know nothing more.
+    /// For any request that has no limit of its own below.
     pub fn for_request(self) -> Duration {
         self.0
     }

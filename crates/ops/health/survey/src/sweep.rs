@@ -144,6 +144,7 @@ impl Sweep {
         true
     }
 
+    /// How often `url` is worth revisiting, which depends on how likely it is to lead to a missing member.
     fn repeats_max(&self, url: &String) -> usize {
         let is_missing = |id: &MemberId| self.contacts.iter().all(|contact| contact.id != *id);
         let Some(responders) = self.responders.get(url) else {
@@ -157,6 +158,7 @@ impl Sweep {
         if responders.len() > 1 || advertisers.iter().any(is_missing) {
             SHARED_REPEATS
         } else if advertisers.is_empty() {
+            // No member advertises this endpoint, so it may be a load balancer.
             REPEATS
         } else {
             0
@@ -182,7 +184,7 @@ impl Sweep {
     pub(crate) fn identify(&mut self, options: &Options) -> Result<(Cluster, Vec<Contact>), Error> {
         let foreign = self.take_foreign(options)?;
         let contacts = std::mem::take(&mut self.contacts);
-        let mut cluster = listed(&contacts);
+        let mut cluster = cluster_of(&contacts);
         let mut metrics = contacts.iter().filter_map(|contact| contact.metrics.as_ref());
         cluster.has_journal |= metrics.any(Metrics::has_journal);
         cluster.strangers = self.strangers(options, &cluster, &contacts, &foreign);
@@ -223,7 +225,8 @@ impl Sweep {
         responders.any(|ids| ids.contains(&id))
     }
 
-    /// Takes out the contacts that are in another cluster than the first endpoint that accepts writes.
+    /// Takes out the contacts that belong to another cluster. The first endpoint that accepts writes decides which
+    /// cluster is ours. If none accepts writes, the first one that reveals its cluster ID does.
     fn take_foreign(&mut self, options: &Options) -> Result<Vec<Contact>, Error> {
         let endpoints = options.endpoints();
         let mut given = Vec::from_iter(&self.contacts);
@@ -231,6 +234,7 @@ impl Sweep {
         if given.is_empty() {
             return Err(self.no_member());
         }
+        // `false` sorts first, so the contacts that accept writes come before the others.
         given.sort_by_key(|contact| {
             let place = endpoints.iter().position(|url| *url == contact.url);
             (!contact.accepts_writes(), place.unwrap_or(usize::MAX))
@@ -294,14 +298,14 @@ impl Sweep {
 
     /// The error for when no member has responded. A mistake in the command line explains that best.
     pub fn no_member(&self) -> Error {
-        let mut urls = Vec::new();
+        let mut silences = Vec::new();
         for Failure { error, silent } in self.failures.values() {
             if error.is_fatal() || error.needs_login() || matches!(error, Error::Settings(_)) {
                 return error.clone();
             }
-            urls.push(silent.clone());
+            silences.push(silent.clone());
         }
-        Error::NoMember(urls)
+        Error::NoMember(silences)
     }
 
     /// Says what we found instead of the member at its advertised URLs.
@@ -403,9 +407,10 @@ fn members_of(contact: &Contact) -> &[Listed] {
 
 /// Builds the cluster from the member list of the most up-to-date member. If no member reveals its list, falls back to
 /// the member IDs found in the metrics.
-fn listed(contacts: &[Contact]) -> Cluster {
+fn cluster_of(contacts: &[Contact]) -> Cluster {
     let with_list = contacts.iter().filter(|contact| !members_of(contact).is_empty());
-    // A member that has a leader beats one that has none, whatever they have applied.
+    // A member that has a leader beats one that has none, whatever they have applied. A member without a status
+    // (`None`) loses to both, and a tie goes to a member with facts.
     let newest = with_list.max_by_key(|contact| {
         let status = contact.status.as_ref();
         let progress = status.map(|status| (status.leader != 0, status.raft_applied_index));
@@ -415,21 +420,21 @@ fn listed(contacts: &[Contact]) -> Cluster {
         Some(Contact {
             facts: Some(facts), ..
         }) => facts.cluster(),
-        Some(contact) => of_list(contact.members.clone()),
-        None => of_metrics(contacts),
+        Some(contact) => cluster_from_list(contact.members.clone()),
+        None => cluster_from_metrics(contacts),
     };
     cluster.members.truncate(MEMBERS_MAX);
     cluster
 }
 
-fn of_list(members: Vec<Listed>) -> Cluster {
+fn cluster_from_list(members: Vec<Listed>) -> Cluster {
     Cluster {
         members: members.into_iter().map(Member::from).collect(),
         ..Cluster::default()
     }
 }
 
-fn of_metrics(contacts: &[Contact]) -> Cluster {
+fn cluster_from_metrics(contacts: &[Contact]) -> Cluster {
     let metrics = || contacts.iter().filter_map(|contact| contact.metrics.as_ref());
     let peers = metrics().flat_map(|metrics| metrics.known_peers().chain(metrics.active_peers()));
     let ids: BTreeSet<MemberId> = peers.chain(contacts.iter().map(|contact| contact.id)).collect();
@@ -442,6 +447,6 @@ fn of_metrics(contacts: &[Contact]) -> Cluster {
         lacks_member_list: true,
         may_lack_members: metrics().all(|metrics| metrics.known_peers().next().is_none()),
         obstacles: vec!["No endpoint shows the member list, so members are named by their IDs.".to_owned()],
-        ..of_list(members.collect())
+        ..cluster_from_list(members.collect())
     }
 }

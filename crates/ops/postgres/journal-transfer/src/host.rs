@@ -19,8 +19,8 @@ pub trait Host {
     /// Tells the operator something at once.
     fn note(&self, text: &str);
 
-    /// Begins to show the progress of a task, until the result is dropped. It is called with the bytes that are done,
-    /// and with their total or 0.
+    /// Begins to show the progress of a task, until the returned callback is dropped. The callback takes the bytes that
+    /// are done, and the total bytes, or 0 if the total is unknown.
     fn progress(&self, task: &'static str) -> Box<dyn FnMut(u64, u64)>;
 
     /// Opens a file for a snapshot. It must refuse to replace a file.

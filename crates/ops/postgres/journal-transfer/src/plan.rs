@@ -43,7 +43,9 @@ pub struct Replace {
 pub struct Import<'a> {
     host: &'a dyn Host,
     data: FirstSnapshot,
+    /// The running cluster that the data comes from, or `None` for a file.
     source: Option<Source<'a>>,
+    /// The existing journal and how to treat it, if there is one and the options allow replacing it.
     replaced: Option<(Description, Replace)>,
 }
 
@@ -125,11 +127,11 @@ impl<'a> Import<'a> {
             may_discard: replace.may_discard,
             save_to: std::path::absolute(replace.save_to.as_ref().unwrap_or(&default))?,
         };
-        let mut confirm = || {
+        let mut confirm_and_check = || {
             confirm(old)?;
             self.check_source()
         };
-        let is_saved = replacement.secure(engine, &mut confirm, self.host)?;
+        let is_saved = replacement.secure(engine, &mut confirm_and_check, self.host)?;
         if !is_saved {
             return Ok(None);
         }

@@ -28,8 +28,9 @@ pub(crate) fn revision_floor(
     bump: i64,
     host: &dyn Host,
 ) -> Revision {
-    let Some(journal) = replaced.filter(|_| bump > 0) else {
-        return Revision::ZERO;
+    let journal = match replaced {
+        Some(journal) if bump > 0 => journal,
+        _ => return Revision::ZERO,
     };
     match export::revision_bound(engine, host) {
         // No member has used this journal, so it is enough to reach its revision. A repeated import then changes nothing.
@@ -81,19 +82,24 @@ impl Replacement<'_> {
         confirm: &mut dyn FnMut() -> Result<(), Error>,
         host: &dyn Host,
     ) -> Result<bool, Error> {
-        let journal = engine.describe()?;
-        let old = self.read_old_data(engine, &journal, host)?;
-        let now = engine.describe()?;
-        let losses = self.losses(&now, old.as_ref())?;
-        self.announce(&losses, &now, host)?;
+        let before_read = engine.describe()?;
+        let old = self.read_old_data(engine, &before_read, host)?;
+        let after_read = engine.describe()?;
+        let losses = self.losses(&after_read, old.as_ref())?;
+        self.announce(&losses, &after_read, host)?;
         confirm()?;
         // Somebody else may have replaced the journal while we were asking, and we must not seal theirs.
-        let now = export::describe(engine, journal.cluster_id).map_err(|error| match error {
+        let now = export::describe(engine, before_read.cluster_id).map_err(|error| match error {
             Error::Replaced => Error::Overtaken,
             error => error,
         })?;
-        let is_in_use = now.last != journal.last || (now.halt.is_none() && !now.members.is_empty());
-        let Some(mut old) = old.filter(|_| self.saves()) else {
+        let has_new_rows = now.last != before_read.last;
+        let may_get_rows = now.halt.is_none() && !now.members.is_empty();
+        let is_in_use = has_new_rows || may_get_rows;
+        if !self.saves() {
+            return Ok(false);
+        }
+        let Some(mut old) = old else {
             return Ok(false);
         };
         let not_saved = |error: Error| Error::OldDataNotSaved(error.into());
@@ -109,7 +115,8 @@ impl Replacement<'_> {
             Err(failure) => return Err(not_saved(failure.into())),
         };
         if is_in_use {
-            // Otherwise, a write that is acknowledged from now on would be in no file.
+            // Seal the journal and export it again. Otherwise, a write that is acknowledged after our first export
+            // would be in no file.
             host.note("Sealing the old journal. If this command fails and leaves it halted, run it again.");
             drop(old);
             old = export::export(engine, true, host)?;
@@ -183,7 +190,8 @@ impl Replacement<'_> {
         let mut losses = Losses::default();
         let data = self.data;
         let Some(old) = old else {
-            if data.revision == data.source_revision && !self.ends_like(journal) {
+            let is_bumped = data.revision != data.source_revision;
+            if !is_bumped && !self.ends_like(journal) {
                 let warning =
                     "revisions and fencing tokens may repeat. A large --bump-revision prevents that";
                 losses.warnings.push(warning.to_owned());
@@ -235,16 +243,20 @@ impl Replacement<'_> {
             ));
         }
         if export::lost_writes(journal).is_some() {
+            // Now compare in the other direction: which of the import's writes does the journal lack?
             let found = aside::compare(imported, current).map_err(Error::data)?;
             self.check_members(journal, Some(found), &mut losses);
         }
         Ok(losses)
     }
 
+    /// Adds to `losses` the writes that the journal has lost, a member still has, and the import may lack.
+    ///
     /// Members only report an index, which another history can reach too. So we also use `found`, the result of looking
     /// for the import's writes in the journal: a file that brings lost writes back must have some that the journal lacks.
     fn check_members(&self, journal: &Description, found: Option<Comparison>, losses: &mut Losses) {
-        let (name, index) = match (Halt::member_with_most_data(&journal.members), journal.halt) {
+        let (member_name, member_index) = match (Halt::member_with_most_data(&journal.members), journal.halt)
+        {
             (Some(member), _) => (member.profile.name.as_str(), member.applied),
             (
                 None,
@@ -255,30 +267,30 @@ impl Replacement<'_> {
             (None, _) => return,
         };
         let adds_writes = matches!(found, Some(Comparison::Lacks { .. } | Comparison::Differs));
-        let is_beyond_journal = adds_writes || index > journal.last.index;
+        let is_beyond_journal = adds_writes || member_index > journal.last.index;
         // Lease renewals take rows but no entries. If nothing else was lost, even the right file adds nothing.
         let may_be_renewals = match journal.halt {
             Some(Halt::LostRows {
                 member: (member_row, _),
                 journal: (last_row, last_index),
-            }) => member_row > last_row && last_index == index,
+            }) => member_row > last_row && last_index == member_index,
             _ => false,
         };
-        let is_lacking = match self.data.index.cmp(&index) {
+        let is_lacking = match self.data.index.cmp(&member_index) {
             Ordering::Less => true,
             Ordering::Equal => found == Some(Comparison::Included) && !is_beyond_journal && !may_be_renewals,
             Ordering::Greater => !adds_writes,
         };
         if is_lacking {
-            let why = match self.data.index == index {
+            let why = match self.data.index == member_index {
                 true => "the import has nothing that the journal lacks".to_owned(),
                 false => format!(
-                    "that member is at entry {index}, and the import at entry {}",
+                    "that member is at entry {member_index}, and the import at entry {}",
                     self.data.index
                 ),
             };
             let holders = Halt::holders(&journal.members)
-                .map_or(name.to_owned(), |names| names.replace(" and ", " or "));
+                .map_or(member_name.to_owned(), |names| names.replace(" and ", " or "));
             losses.on_member = Some(format!(
                 "the writes that the journal has lost and {holders} still has ({why})"
             ));
@@ -286,11 +298,11 @@ impl Replacement<'_> {
         // A listed member that hasn't reported a loss may only be down.
         let names = BTreeSet::from_iter(journal.members.iter().map(|member| member.profile.name.as_str()));
         let names = Vec::from_iter(names);
-        if names.len() > 1 || self.data.index != index || !is_beyond_journal {
+        if names.len() > 1 || self.data.index != member_index || !is_beyond_journal {
             losses.warnings.push(format!(
                 "this import may discard lost writes on {}, whose data it can't read. A member with such writes sets its \
                  data file aside when it restarts, so delete no data directory or pod until you have run 'mainstay doctor'",
-                if names.is_empty() { name.to_owned() } else { names.join(" or ") }
+                if names.is_empty() { member_name.to_owned() } else { names.join(" or ") }
             ));
         }
     }

@@ -57,17 +57,18 @@ impl<'a> Member<'a> {
             .runtime
             .block_on(async { tokio::time::timeout(timeout, request).await });
         let authority = self.client.authority().to_owned();
-        Ok(response.map_err(|_| Error::TimedOut { authority, timeout })??)
+        let response = response.map_err(|_| Error::TimedOut { authority, timeout })?;
+        Ok(response?)
     }
 
     fn call<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
         let method = format!("/etcdserverpb.{method}");
-        Ok(R::decode(
-            self.wait(async { self.client.unary(&method, request).await })?,
-        )?)
+        let response = self.wait(async { self.client.unary(&method, request).await })?;
+        Ok(R::decode(response)?)
     }
 }
 
+/// A cluster whose snapshot we have taken.
 pub(crate) struct Source<'a> {
     cluster: Cluster<'a>,
     /// The state of authentication just before the snapshot.
@@ -81,6 +82,7 @@ struct Auth {
 }
 
 impl<'a> Source<'a> {
+    /// Downloads a snapshot, and cuts off the digest at its end.
     pub(crate) fn fetch(cluster: Cluster<'a>) -> Result<(Scratch, Source<'a>), Error> {
         let member = Member::connect(cluster)?;
         // This read is linearizable, so the member has caught up before it takes the snapshot.
@@ -178,6 +180,7 @@ fn check_renewals(member: &Member<'_>, data: &FirstSnapshot) -> Result<(), Error
     for (id, _) in short.into_iter().take(WATCHED_LEASES_MAX) {
         watched.push((id.0, seconds_left(member, id.0)?));
     }
+    // Skip the leases that have already ended.
     watched.retain(|(_, left)| *left >= 0);
     if !watched.is_empty() {
         // The connection stays alive only while the runtime runs.

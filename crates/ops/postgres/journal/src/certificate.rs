@@ -13,6 +13,7 @@ pub(crate) fn check(settings: &Settings, host: &str, chain: &[CertificateDer<'_>
         return Ok(());
     }
     let der = chain.first().ok_or("it has shown no certificate")?;
+    // An unreadable file or PEM section adds no roots. With the system's authorities, there is no file.
     let roots = CertificateDer::pem_file_iter(&settings.tls.trusted_ca_file);
     let roots = Vec::from_iter(roots.into_iter().flatten().flatten());
     let mut known = Vec::new();
@@ -49,7 +50,8 @@ fn is_for_tls(certificate: &X509Certificate<'_>) -> bool {
     usage.value.digital_signature() || usage.value.key_encipherment() || usage.value.key_agreement()
 }
 
-/// The common name counts unless there is an alternative name of the host's kind.
+/// Whether the certificate is for `host`. The common name only counts if there is no alternative name of the host's
+/// kind, which is either an IP address or a DNS name.
 fn names_host(names: &tls::Names, common_name: Option<&str>, host: &str) -> bool {
     let matches = |name: &str| match (name.strip_prefix("*."), host.split_once('.')) {
         (Some(parent), Some((label, rest))) => !label.is_empty() && rest.eq_ignore_ascii_case(parent),
@@ -62,34 +64,36 @@ fn names_host(names: &tls::Names, common_name: Option<&str>, host: &str) -> bool
     };
     address.is_some_and(|address| names.ips.contains(&address))
         || names.dns.iter().any(|name| matches(name))
-        || uses_common_name && common_name.is_some_and(matches)
+        || (uses_common_name && common_name.is_some_and(matches))
 }
 
 /// Every issuer, up to the root, needs a current revocation list that doesn't have the certificate below it. `known` begins
 /// with the server's certificate. Signatures aren't checked, because the file is as trusted as the root certificates are.
 fn check_revocations(file: &[u8], known: &[X509Certificate<'_>]) -> Result<(), String> {
-    // The file is either PEM with any number of lists, or a single list in DER.
+    // The file is either PEM with any number of lists, or a single list in DER. We try both, and keep what parses.
     let sections = Vec::from_iter(CertificateRevocationListDer::pem_slice_iter(file).flatten());
     let encoded = sections.iter().map(|der| &der[..]).chain([file]);
     let lists =
         Vec::from_iter(encoded.filter_map(|der| Some(CertificateRevocationList::from_der(der).ok()?.1)));
     // Several certificates may have an issuer's name, and we don't know which one the handshake has used.
-    let mut due = vec![&known[0]];
+    let mut to_check = vec![&known[0]];
     let mut rest = Vec::from_iter(&known[1..]);
-    while let Some(certificate) = due.pop() {
+    while let Some(certificate) = to_check.pop() {
         let issuer = certificate.issuer();
-        let own = Vec::from_iter(lists.iter().filter(|list| list.issuer() == issuer));
-        if own
+        let issuer_lists = Vec::from_iter(lists.iter().filter(|list| list.issuer() == issuer));
+        let has_current_list = issuer_lists
             .iter()
-            .all(|list| list.next_update().is_some_and(|end| end < ASN1Time::now()))
-        {
+            .any(|list| list.next_update().is_none_or(|end| end >= ASN1Time::now()));
+        if !has_current_list {
             return Err(format!("it has no current list from {issuer}"));
         }
-        let mut revoked = own.iter().flat_map(|list| list.iter_revoked_certificates());
+        let mut revoked = issuer_lists
+            .iter()
+            .flat_map(|list| list.iter_revoked_certificates());
         if revoked.any(|entry| *entry.serial() == certificate.serial) {
             return Err(format!("{} has been revoked", certificate.subject()));
         }
-        due.extend(rest.extract_if(.., |other| other.subject() == issuer));
+        to_check.extend(rest.extract_if(.., |other| other.subject() == issuer));
     }
     Ok(())
 }

@@ -48,6 +48,16 @@ pub(crate) struct Dialer {
     errors: Arc<Mutex<Vec<Option<Error>>>>,
 }
 
+/// Decides between several primaries. The fields are compared from top to bottom, and the lowest rank wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// See [`FAILURES_PER_TURN`].
+    turns_lost: u32,
+    timeline: Reverse<u32>,
+    failures: u32,
+    place_in_url: usize,
+}
+
 impl Dialer {
     pub(crate) fn new(settings: Arc<Settings>, notifications: Option<Notifications>) -> Dialer {
         Dialer {
@@ -75,27 +85,28 @@ impl Dialer {
         {
             is_silent[at] = false;
             let failures = self.failures[at];
+            // How much longer we wait for the hosts that are still silent.
             let patience = match result {
                 Ok(session) => {
-                    let rank = (
-                        failures / FAILURES_PER_TURN,
-                        Reverse(session.server.timeline),
+                    let rank = Rank {
+                        turns_lost: failures / FAILURES_PER_TURN,
+                        timeline: Reverse(session.server.timeline),
                         failures,
-                        at,
-                    );
+                        place_in_url: at,
+                    };
                     let least = self.patience_for_rivals(&session);
                     primaries.push((rank, session));
                     // The more often this very server has failed us, the longer a slow successor is worth waiting for.
                     least.max(OTHERS_PATIENCE * (1 + 2 * failures.min(10)))
                 }
-                Err(error)
-                    if lock(&self.errors)[at].insert(error.clone()).kind == ErrorKind::Misconfigured =>
-                {
-                    SILENT_AFTER.max(2 * self.connect_time)
-                }
-                Err(_) => {
-                    attempts.push(self.attempt(at, retry_pause(began.elapsed()).max(PROBE_PAUSE)));
-                    continue;
+                Err(error) => {
+                    let is_retryable = error.kind != ErrorKind::Misconfigured;
+                    lock(&self.errors)[at] = Some(error);
+                    if is_retryable {
+                        attempts.push(self.attempt(at, retry_pause(began.elapsed()).max(PROBE_PAUSE)));
+                        continue;
+                    }
+                    self.silence_limit()
                 }
             };
             deadline = deadline.min(Instant::now() + patience);
@@ -123,6 +134,11 @@ impl Dialer {
         }
     }
 
+    /// How long a host may take to answer before we consider it silent.
+    fn silence_limit(&self) -> Duration {
+        SILENT_AFTER.max(2 * self.connect_time)
+    }
+
     /// Says why the search hasn't found a primary so far.
     pub(crate) fn problem(&self) -> Error {
         let errors = lock(&self.errors);
@@ -146,6 +162,8 @@ impl Dialer {
         ))
     }
 
+    /// Connects to host number `at` after `pause`, and returns that number with the result.
+    ///
     /// A host that doesn't answer may just be slow, or its name or address may move to another server meanwhile. So we
     /// keep waiting for the first connection, and make one short attempt after the other beside it.
     async fn attempt(&self, at: usize, pause: Duration) -> (usize, Result<Session, Error>) {
@@ -153,7 +171,7 @@ impl Dialer {
             sleep(pause).await;
         }
         let host = &self.settings.hosts[at];
-        let limit = SILENT_AFTER.max(2 * self.connect_time);
+        let limit = self.silence_limit();
         let further = async {
             let mut begin = Instant::now() + limit;
             loop {
@@ -198,14 +216,16 @@ impl Dialer {
         session.connect_time = began.elapsed();
         let mut others = FuturesUnordered::from_iter(others);
         let until = Instant::now() + self.patience_for_rivals(&session);
-        while let Ok(Some(other)) = timeout_at(until, others.next()).await {
-            other.into_iter().for_each(|other| session.note_rival(other));
+        while let Ok(Some(result)) = timeout_at(until, others.next()).await {
+            if let Ok(other) = result {
+                session.note_rival(other);
+            }
         }
         Ok(session)
     }
 
     /// Finds out whether a pooler passes notifications on. One in transaction mode doesn't, and would log a warning for
-    /// each of them, so we ask on a channel that is never used again.
+    /// each of them, so we ask on a channel that is never used again. Returns `None` if the test is inconclusive.
     async fn try_notification(&self, session: &Session) -> Option<bool> {
         let channel = &session.test_channel;
         let test = async {

@@ -9,6 +9,7 @@ use journal_protocol::{
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
+use tokio_postgres::Row;
 use types::LeaseId;
 
 use crate::connection::{Call, Commit, Connection};
@@ -57,6 +58,8 @@ impl Link {
     }
 }
 
+/// Runs the next request, or reports a notification. Returns `None` once the [`Link`] has been dropped.
+///
 /// Notifications wait while a request is in flight, because its response usually makes them unnecessary.
 async fn next_event(
     connection: &mut Connection,
@@ -80,7 +83,7 @@ async fn next_event(
     Some(Event::Response(result))
 }
 
-fn caller(caller: &Caller) -> [Argument<'_>; 5] {
+fn caller_arguments(caller: &Caller) -> [Argument<'_>; 5] {
     [
         number(caller.cluster_id.0),
         number(caller.member.0),
@@ -90,13 +93,13 @@ fn caller(caller: &Caller) -> [Argument<'_>; 5] {
     ]
 }
 
-fn leases(leases: &[LeaseId]) -> Vec<i64> {
+fn lease_numbers(leases: &[LeaseId]) -> Vec<i64> {
     leases.iter().map(|lease| lease.0).collect()
 }
 
 async fn resume(connection: &mut Connection, request: &Resume, timeout: Duration) -> Result<Response, Error> {
     let mut arguments = vec![Argument::Flag(connection.settings.needs_standby)];
-    arguments.extend(caller(&request.caller));
+    arguments.extend(caller_arguments(&request.caller));
     arguments.extend([
         number(request.caller.position.index.0),
         Argument::Text(request.profile.name.clone()),
@@ -129,16 +132,16 @@ async fn resume(connection: &mut Connection, request: &Resume, timeout: Duration
 
 fn append_step<'a>(from: &'a Caller, append: &'a Append) -> Call<'a> {
     let expiries = append.expiries.as_ref();
-    let mut arguments = Vec::from(caller(from));
+    let mut arguments = Vec::from(caller_arguments(from));
     arguments.extend([
         bytes(&append.data),
         bytes(&append.digest),
         number(u64::from(append.entries)),
         number(append.data.len() as u64 + ROW_OVERHEAD_BYTES),
-        Argument::Numbers(Some(leases(&append.leases))),
+        Argument::Numbers(Some(lease_numbers(&append.leases))),
         number(append.term.map(|term| term.0)),
         number(append.new_leader.map(|id| id.0)),
-        Argument::Numbers(expiries.map(|expiries| leases(&expiries.leases))),
+        Argument::Numbers(expiries.map(|expiries| lease_numbers(&expiries.leases))),
         number(expiries.map(|expiries| expiries.decided_at)),
     ]);
     let function = "append";
@@ -149,7 +152,7 @@ fn confirm_step(round: &Round, needs_standby: bool) -> Call<'_> {
     let report = round.report.as_ref();
     let compaction = report.and_then(|report| report.compaction);
     let mut arguments = vec![Argument::Flag(needs_standby)];
-    arguments.extend(caller(&round.caller));
+    arguments.extend(caller_arguments(&round.caller));
     arguments.extend([
         number(round.bytes_max as u64),
         Argument::Bytes(round.append.as_ref().map(|append| &append.digest[..])),
@@ -172,24 +175,14 @@ async fn round(connection: &mut Connection, round: &Round, timeout: Duration) ->
         .chain([confirm_step(round, connection.settings.needs_standby)])
         .collect();
     let results = connection.call(&calls, Commit::Synchronous, timeout).await?;
-    let (confirmed, appended) = results.split_last().ok_or_else(unexpected)?;
-    let appended = match appended.first() {
-        None => None,
-        Some(row) => {
-            let numbers = get::<Option<Vec<i64>>>(row, "numbers")?.unwrap_or_default();
-            Some(match (get(row, "outcome")?, &numbers[..]) {
-                (Some("row"), [number]) => Appended::Row(*number as u64),
-                (Some("term ended"), _) => Appended::TermEnded,
-                (Some("renewed"), _) => {
-                    let renewed = BTreeSet::from_iter(numbers);
-                    let expiries = round.append.iter().flat_map(|append| &append.expiries);
-                    let leases = expiries.flat_map(|expiries| expiries.leases.iter().copied());
-                    Appended::Renewed(leases.filter(|lease| renewed.contains(&lease.0)).collect())
-                }
-                _ => return Ok(Response::MustResume),
-            })
-        }
-    };
+    let (confirmed, append_results) = results.split_last().ok_or_else(unexpected)?;
+    let mut appended = None;
+    if let Some(result) = append_results.first() {
+        let Some(outcome) = append_outcome(result, round)? else {
+            return Ok(Response::MustResume);
+        };
+        appended = Some(outcome);
+    }
     let Some(rows) = values::rows(confirmed, &round.caller.position)? else {
         return Ok(Response::MustResume);
     };
@@ -205,4 +198,23 @@ async fn round(connection: &mut Connection, round: &Round, timeout: Duration) ->
         rows,
         overview,
     })))
+}
+
+/// Decodes the result of the SQL function `append`. Returns `None` if the member must resume first.
+fn append_outcome(result: &Row, round: &Round) -> Result<Option<Appended>, Error> {
+    // Depending on the outcome, this is the new row's number or the IDs of the renewed leases.
+    let numbers = get::<Option<Vec<i64>>>(result, "numbers")?.unwrap_or_default();
+    let outcome = get::<Option<&str>>(result, "outcome")?;
+    Ok(match (outcome, &numbers[..]) {
+        (Some("row"), [number]) => Some(Appended::Row(*number as u64)),
+        (Some("term ended"), _) => Some(Appended::TermEnded),
+        (Some("renewed"), _) => {
+            let renewed = BTreeSet::from_iter(numbers);
+            let expiries = round.append.iter().flat_map(|append| &append.expiries);
+            let leases = expiries.flat_map(|expiries| expiries.leases.iter().copied());
+            let leases = leases.filter(|lease| renewed.contains(&lease.0));
+            Some(Appended::Renewed(leases.collect()))
+        }
+        _ => None,
+    })
 }

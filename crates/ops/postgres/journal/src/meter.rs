@@ -10,7 +10,7 @@ use tokio_postgres::types::Type;
 
 /// The most that the server may send before we write again. A response ends with the row that exceeds its size.
 const RESPONSE_BYTES_MAX: usize = ENTRY_BYTES_MAX + 4 * BATCH_BYTES_MAX;
-/// The largest message that isn't a row, and the most that all reports of parameters may take, which are kept for good.
+/// The largest message that isn't a row. It also limits the sum of all parameter reports, which are kept for good.
 const OTHER_BYTES_MAX: usize = 1 << 20;
 /// What it costs to keep a message, besides its bytes.
 const MESSAGE_BYTES: usize = 1 << 10;

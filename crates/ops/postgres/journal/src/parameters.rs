@@ -165,7 +165,7 @@ impl Parameters {
     }
 }
 
-/// Only the versions of TLS may be written in any case.
+/// Whether `text` names `choice`. Only TLS versions are case-insensitive.
 fn selects(text: &str, choice: &str) -> bool {
     text == choice || (choice.starts_with("TLS") && text.eq_ignore_ascii_case(choice))
 }
@@ -193,10 +193,10 @@ fn parts_of(url: &str) -> Result<BTreeMap<&'static str, String>, Error> {
     let rest = rest.ok_or_else(|| invalid("it doesn't begin with postgres://"))?;
     let (authority, rest) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
     // A password with an unencoded / or ? would end the authority early, and we would take its start for a port.
-    let mut pairs = rest.split(['?', '&']);
-    if pairs.next().is_some_and(|path| path.contains('@'))
-        || pairs.any(|it| it.contains('@') && !it.starts_with("user="))
-    {
+    let mut pieces = rest.split(['?', '&']);
+    let path_has_at = pieces.next().is_some_and(|path| path.contains('@'));
+    let query_has_at = pieces.any(|pair| pair.contains('@') && !pair.starts_with("user="));
+    if path_has_at || query_has_at {
         return Err(invalid("it has an @ after a / or a ?"));
     }
     let (path, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -230,7 +230,9 @@ fn add_query(query: &str, parts: &mut BTreeMap<&'static str, String>) -> Result<
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         match PARAMETERS.iter().find(|(known, ..)| *known == name) {
-            Some((name, ..)) => drop(parts.insert(name, decoded(value)?)),
+            Some((known, ..)) => {
+                parts.insert(known, decoded(value)?);
+            }
             None if follows_password => {
                 return Err(invalid("a parameter after the password isn't supported"));
             }

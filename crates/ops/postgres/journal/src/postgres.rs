@@ -82,14 +82,13 @@ impl Postgres {
     /// Runs a statement that relies on `upgrade.sql`, and returns its row. Without the upgrade, there is none.
     fn query_upgraded(&mut self, query: &str, arguments: &[Argument<'_>]) -> Result<Option<Row>, Error> {
         let arguments: Vec<_> = arguments.iter().map(Argument::typed).collect();
-        let work = async |session: &Session, settings: &Settings| match session
-            .client
-            .query_typed(query, &arguments)
-            .await
-        {
-            Ok(mut rows) => Ok(rows.pop()),
-            Err(error) if NOT_INSTALLED.contains(&code_of(&error)) => Ok(None),
-            Err(error) => Err(explain(&error, &session.host, &settings.schema)),
+        let work = async |session: &Session, settings: &Settings| {
+            let result = session.client.query_typed(query, &arguments).await;
+            match result {
+                Ok(mut rows) => Ok(rows.pop()),
+                Err(error) if NOT_INSTALLED.contains(&code_of(&error)) => Ok(None),
+                Err(error) => Err(explain(&error, &session.host, &settings.schema)),
+            }
         };
         self.block_on(async |connection| connection.with_session(TIMEOUT, work).await)
     }
@@ -149,7 +148,7 @@ async fn create_schema(session: &Session, settings: &Settings) -> Result<(), Err
     client.query_typed(LOCK, &name).await.map_err(failed)?;
     let existing = client.query_typed_one(EXISTING, &name).await.map_err(failed)?;
     let mut script = String::new();
-    // IF NOT EXISTS would need the right to create schemas, which a role with a schema of its own doesn't have to have.
+    // IF NOT EXISTS would need the right to create schemas, which a role with a schema of its own may lack.
     if !get::<bool>(&existing, "has_schema")? {
         script += &format!("CREATE SCHEMA {schema};");
     }
@@ -186,7 +185,7 @@ async fn upgrade_schema(session: &Session, settings: &Settings) -> Result<(), Er
     client.batch_execute(&script).await.map_err(failed)
 }
 
-fn upload(snapshot: &Snapshot) -> [Argument<'_>; 4] {
+fn upload_arguments(snapshot: &Snapshot) -> [Argument<'_>; 4] {
     [
         number(snapshot.id),
         number(u64::from(snapshot.chunks)),
@@ -233,7 +232,11 @@ impl Engine for Postgres {
         let query = format!("SELECT {schema}.fingerprint($1) AS own WHERE {schema}.fingerprint($2) = $3");
         let expected = snapshot.fingerprint();
         let row = self.query_upgraded(&query, &[number(own.row), number(snapshot.row), bytes(&expected)])?;
-        Ok(own.matches(row.as_ref().map_or(Ok(None), |row| get(row, "own"))?))
+        let fingerprint: Option<&[u8]> = match &row {
+            Some(row) => get(row, "own")?,
+            None => None,
+        };
+        Ok(own.matches(fingerprint))
     }
 
     fn rows(&mut self, position: &Position) -> Result<Option<Rows>, Error> {
@@ -272,7 +275,7 @@ impl Engine for Postgres {
     }
 
     fn commit_snapshot(&mut self, snapshot: &Snapshot) -> Result<bool, Error> {
-        let mut arguments = Vec::from(upload(snapshot));
+        let mut arguments = Vec::from(upload_arguments(snapshot));
         arguments.extend([number(snapshot.position.row), bytes(&snapshot.position.chain)]);
         self.ask("commit_snapshot", arguments)
     }
@@ -289,7 +292,7 @@ impl Engine for Postgres {
             Argument::Number(Some(founding.min_ttl)),
             Argument::Flag(founding.replaces),
         ];
-        arguments.extend(upload(&founding.snapshot));
+        arguments.extend(upload_arguments(&founding.snapshot));
         arguments.extend([
             bytes(&position.chain),
             number(position.index.0),

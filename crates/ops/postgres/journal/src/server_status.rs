@@ -19,7 +19,7 @@ const DEAD_BYTES_MAX: i64 = 512 << 20;
 /// A notification wakes all listeners in its database, which becomes noticeable with this many journals.
 const JOURNALS_MAX: i64 = 10;
 
-const HOLDERS: &str = "Look for an old transaction in pg_stat_activity or pg_prepared_xacts, and for an abandoned slot in \
+const VACUUM_ADVICE: &str = "Look for an old transaction in pg_stat_activity or pg_prepared_xacts, and for an abandoned slot in \
     pg_replication_slots, which keep vacuum from working";
 
 pub(crate) async fn server_status(session: &Session, settings: &Settings) -> Result<ServerStatus, Error> {
@@ -144,7 +144,7 @@ fn check_rivals(session: &Session, settings: &Settings, status: &mut ServerStatu
 fn check_wraparound(xid_age: i64, status: &mut ServerStatus) {
     let text = format!(
         "{}% of the transaction IDs are used up, and at 100% the server refuses all writes to prevent a wraparound. \
-         {HOLDERS}, and then run VACUUM in the database with the highest age(datfrozenxid)",
+         {VACUUM_ADVICE}, and then run VACUUM in the database with the highest age(datfrozenxid)",
         xid_age.saturating_mul(100) / i64::from(i32::MAX)
     );
     if xid_age > XID_AGE_ERROR {
@@ -163,7 +163,7 @@ fn check_vacuum(server: &Row, content: &Content, status: &mut ServerStatus) -> R
         && (table_bytes - DEAD_BYTES_MAX) / 2 > content_bytes
     {
         status.warnings.push(format!(
-            "the journal's tables take {} MiB for {} MiB of content. {HOLDERS}",
+            "the journal's tables take {} MiB for {} MiB of content. {VACUUM_ADVICE}",
             table_bytes >> 20,
             content_bytes >> 20
         ));
@@ -183,6 +183,7 @@ fn check_neighbours(journals: i64, content: &Content, status: &mut ServerStatus)
 /// How many standbys a commit needs according to `synchronous_standby_names`, and how many of `connected` it names. Only a
 /// privileged role could see that in `pg_stat_replication`.
 fn synchronous_standbys(setting: &str, connected: &[Standby]) -> (usize, usize) {
+    // The setting looks like `ANY 2 (a, b)`, `FIRST 2 (a, b)` or `2 (a, b)`. A bare list, `a, b`, needs one standby.
     let (head, list) = setting.split_once('(').unwrap_or(("", setting));
     let names = Vec::from_iter(list.split([',', ')']).map(|name| name.trim().trim_matches('"')));
     let is_named = |standby: &&Standby| {

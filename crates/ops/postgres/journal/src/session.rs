@@ -87,9 +87,12 @@ impl Session {
                 .filter(|rival| rival.server.started != self.server.started),
         );
         if other.server.started != self.server.started {
-            let address = other.address.filter(|_| other.host == self.host);
+            let host = match other.address {
+                Some(address) if other.host == self.host => address.to_string(),
+                _ => other.host.to_string(),
+            };
             self.rivals.push(Rival {
-                host: address.map_or(other.host.to_string(), |address| address.to_string()),
+                host,
                 server: other.server,
             });
         }
@@ -103,12 +106,16 @@ impl Session {
         notifications: Option<&Notifications>,
     ) -> Result<Session, Error> {
         let attempt = |uses_tls| log_in(settings, host, address, uses_tls, notifications.cloned());
-        match (attempt(settings.attempts[0]).await, settings.attempts.get(1)) {
-            (Err(Failure::Rejected(error)), Some(uses_tls)) => match attempt(*uses_tls).await {
-                Err(Failure::Rejected(_)) => Err(error),
-                result => result.map_err(Failure::into_error),
-            },
-            (result, _) => result.map_err(Failure::into_error),
+        let first_rejection = match attempt(settings.attempts[0]).await {
+            Err(Failure::Rejected(error)) => error,
+            result => return result.map_err(Failure::into_error),
+        };
+        let Some(&uses_tls) = settings.attempts.get(1) else {
+            return Err(first_rejection);
+        };
+        match attempt(uses_tls).await {
+            Err(Failure::Rejected(_)) => Err(first_rejection),
+            result => result.map_err(Failure::into_error),
         }
     }
 }
@@ -133,15 +140,18 @@ async fn log_in(
     let socket = Socket::open(settings, host, address, uses_tls).await?;
     let is_encrypted = socket.is_encrypted;
     let announced_pid = socket.meter.pid.clone();
+    // The socket has already negotiated TLS, so these two settings keep `tokio-postgres` from asking the server again.
     login.ssl_mode(if is_encrypted {
         SslMode::Require
     } else {
         SslMode::Disable
     });
     login.ssl_negotiation(SslNegotiation::Direct);
+    // A second attempt would be no different on a Unix socket, or if the server has just declined TLS.
+    let has_tls_choice = address.is_some() && is_encrypted == uses_tls;
     let (client, mut connection) = match login.connect_raw(socket, Negotiated).await {
         Ok(connected) => connected,
-        Err(error) if code_of(&error) == HBA_REJECTS && address.is_some() && is_encrypted == uses_tls => {
+        Err(error) if code_of(&error) == HBA_REJECTS && has_tls_choice => {
             return Err(Failure::Rejected(failed(error)));
         }
         Err(error) => return Err(failed(error).into()),
@@ -181,6 +191,7 @@ async fn log_in(
         },
         rivals: Vec::new(),
         is_encrypted,
+        // A pooler makes up the process ID that it announces at the login.
         is_pooled: get::<i32>(&row, "pid")? != announced_pid.load(Ordering::Relaxed),
         pooler_notifies: None,
         connect_time: Duration::ZERO,

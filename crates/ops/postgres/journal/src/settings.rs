@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::str::Chars;
 use std::time::Duration;
 
 use journal_protocol::Error;
@@ -14,6 +15,7 @@ use crate::parameters::{Environment, Parameters, invalid};
 
 /// Where Linux distributions put the server's socket.
 const DEFAULT_HOST: &str = "/var/run/postgresql";
+const DEFAULT_PORT: u16 = 5432;
 /// libpq waits for ever by default. This is enough for several lookups at a dead name server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -89,16 +91,7 @@ impl Settings {
             Some(Ok(seconds)) => Duration::from_secs(seconds.unsigned_abs().into()),
             Some(Err(_)) => return Err(given.refusal("connect_timeout", "must be a number of seconds")),
         };
-        let trusts_system = given.get("sslrootcert") == Some("system");
-        let mode = match given.get("sslmode") {
-            Some("disable") if trusts_system => {
-                return Err(given.refusal("sslmode", "must be verify-full with sslrootcert=system"));
-            }
-            _ if trusts_system => "verify-full",
-            None | Some("disable" | "allow" | "prefer") if given.get("ssl").is_some() => "require",
-            None | Some("disable" | "allow" | "prefer") if given.get("requiressl") == Some("1") => "require",
-            mode => mode.unwrap_or("prefer"),
-        };
+        let mode = ssl_mode(&given)?;
         let tls = tls_files(&given, mode, home);
         Ok(Settings {
             hosts: hosts(&given)?,
@@ -114,7 +107,7 @@ impl Settings {
                 _ => &[true],
             },
             // Anybody can get a certificate from a public authority, so with those, the name always counts.
-            verifies_host: mode == "verify-full" || mode == "verify-ca" && tls.trusted_ca_file.is_empty(),
+            verifies_host: mode == "verify-full" || (mode == "verify-ca" && tls.trusted_ca_file.is_empty()),
             tls,
             revocation_file: file(&given, "sslcrl", home, "root.crl"),
             connect_timeout,
@@ -154,10 +147,30 @@ impl Settings {
         Ok(login)
     }
 
+    /// Whether the mode is `prefer`, which asks for TLS first but can do without it.
+    pub(crate) fn prefers_tls(&self) -> bool {
+        self.attempts == [true, false]
+    }
+
     /// The schema's name as an SQL identifier.
     pub(crate) fn quoted_schema(&self) -> String {
         format!("\"{}\"", self.schema.replace('"', "\"\""))
     }
+}
+
+/// The effective `sslmode`, which `sslrootcert=system`, `ssl` and `requiressl` can make stricter.
+fn ssl_mode(given: &Parameters) -> Result<&str, Error> {
+    let trusts_system = given.get("sslrootcert") == Some("system");
+    let mode = match given.get("sslmode") {
+        Some("disable") if trusts_system => {
+            return Err(given.refusal("sslmode", "must be verify-full with sslrootcert=system"));
+        }
+        _ if trusts_system => "verify-full",
+        None | Some("disable" | "allow" | "prefer") if given.get("ssl").is_some() => "require",
+        None | Some("disable" | "allow" | "prefer") if given.get("requiressl") == Some("1") => "require",
+        mode => mode.unwrap_or("prefer"),
+    };
+    Ok(mode)
 }
 
 fn hosts(given: &Parameters) -> Result<Vec<Host>, Error> {
@@ -176,9 +189,10 @@ fn hosts(given: &Parameters) -> Result<Vec<Host>, Error> {
         return Err(given.refusal("port", "must have one port, or one for each host"));
     }
     let hosts = (0..count).map(|at| {
+        // Cycling gives a single port to every host. An empty list or item yields `None`, and so the default.
         let [name, address, port] = [&names, &addresses, &ports]
             .map(|list| list.iter().cycle().nth(at).filter(|it| !it.is_empty()).copied());
-        let port = port.map_or(Ok(5432), str::parse);
+        let port = port.map_or(Ok(DEFAULT_PORT), str::parse);
         Ok(Host {
             name: name.or(address).unwrap_or(DEFAULT_HOST).to_owned(),
             port: port.map_err(|_| given.refusal("port", "isn't a number"))?,
@@ -215,8 +229,8 @@ fn login(given: &Parameters) -> Result<tokio_postgres::Config, Error> {
     Ok(login)
 }
 
-/// Unlike libpq, we insist on a file that has been named, and trust the system's authorities if we have to verify the
-/// server and no file has any.
+/// Chooses the certificates and TLS versions. We differ from libpq in two ways: a file that has been named must exist,
+/// and if we have to verify the server but have no root certificate file, we trust the system's authorities.
 fn tls_files(given: &Parameters, mode: &str, home: &Path) -> tls::Info {
     let file = |name, default| file(given, name, home, default);
     let version = |name| match given.get(name)?.ends_with("1.3") {
@@ -226,11 +240,10 @@ fn tls_files(given: &Parameters, mode: &str, home: &Path) -> tls::Info {
     let roots = file("sslrootcert", "root.crt");
     let certificate =
         file("sslcert", "postgresql.crt").filter(|_| given.get("sslcertmode") != Some("disable"));
+    let key = file("sslkey", "postgresql.key");
     tls::Info {
-        key_file: certificate
-            .as_ref()
-            .and(file("sslkey", "postgresql.key"))
-            .unwrap_or_default(),
+        // The key is only used together with a certificate.
+        key_file: certificate.as_ref().and(key).unwrap_or_default(),
         cert_file: certificate.unwrap_or_default(),
         insecure_skip_verify: roots.is_none() && !mode.starts_with("verify"),
         trusted_ca_file: roots.filter(|roots| roots != "system").unwrap_or_default(),
@@ -244,8 +257,9 @@ fn tls_files(given: &Parameters, mode: &str, home: &Path) -> tls::Info {
 
 /// The file that the parameter `name` gives, or else the default file if it exists.
 fn file(given: &Parameters, name: &str, home: &Path, default: &str) -> Option<String> {
-    let default = Some(home.join(".postgresql").join(default)).filter(|path| path.exists());
-    (given.get(name).map(str::to_owned)).or_else(|| Some(default?.display().to_string()))
+    let default = home.join(".postgresql").join(default);
+    let default = default.exists().then(|| default.display().to_string());
+    given.get(name).map(str::to_owned).or(default)
 }
 
 /// With kine, the search path keeps clusters apart. Here it has no effect, so those clusters would share a journal.
@@ -283,20 +297,27 @@ fn password_in(text: &str, wanted: [&str; 4]) -> Option<String> {
     let mut lines = text.lines().filter(|line| !line.starts_with('#'));
     lines.find_map(|line| {
         let mut chars = line.chars();
-        let mut field = |wanted: &str| {
+        for expected in wanted {
             let is_wildcard = chars.as_str().starts_with("*:");
-            let mut text = String::new();
-            while let Some(char) = chars.next().filter(|char| *char != ':') {
-                text.push(if char == '\\' {
-                    chars.next().unwrap_or(char)
-                } else {
-                    char
-                });
+            let field = take_field(&mut chars);
+            if !is_wildcard && field != expected {
+                return None;
             }
-            (is_wildcard || text == wanted, text)
-        };
-        wanted.iter().all(|wanted| field(wanted).0).then(|| field("").1)
+        }
+        Some(take_field(&mut chars))
     })
+}
+
+/// Consumes one field of a password file, and the colon after it. A backslash escapes the next character.
+fn take_field(chars: &mut Chars<'_>) -> String {
+    let mut field = String::new();
+    loop {
+        match chars.next() {
+            None | Some(':') => return field,
+            Some('\\') => field.push(chars.next().unwrap_or('\\')),
+            Some(other) => field.push(other),
+        }
+    }
 }
 
 #[cfg(test)]

@@ -84,9 +84,10 @@ impl Socket {
             return Ok(Socket::plain(stream));
         }
         stream.write_all(&SSL_REQUEST).await.map_err(failed)?;
+        // The server answers with one byte: `S` for TLS, `N` for no TLS, or `E` as the start of an error message.
         match stream.read_u8().await.map_err(failed)? {
             b'S' => {}
-            b'N' if settings.attempts == [true, false] => return Ok(Socket::plain(stream)),
+            b'N' if settings.prefers_tls() => return Ok(Socket::plain(stream)),
             b'N' => {
                 let text = format!(
                     "PostgreSQL at {host} has no TLS, but sslmode or PGSSLMODE requires it. Set ssl=on"

@@ -151,17 +151,24 @@ impl Cluster {
 
     /// The process IDs of a running server, beginning with the postmaster.
     pub fn pids(&self, server: usize) -> Vec<u32> {
-        let Some(postmaster) = self.site.processes[server].as_ref().map(|process| process.id()) else {
+        let Some(postmaster) = self.postmaster(server) else {
             return Vec::new();
         };
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let children = entries.filter_map(|entry| {
             let pid = entry.file_name().to_str()?.parse().ok()?;
             let stat = fs::read_to_string(entry.path().join("stat")).ok()?;
-            let parent: u32 = stat.rsplit_once(") ")?.1.split(' ').nth(1)?.parse().ok()?;
+            // The format is `PID (NAME) STATE PARENT ...`, and the name may contain spaces and parentheses.
+            let (_, after_name) = stat.rsplit_once(") ")?;
+            let parent: u32 = after_name.split(' ').nth(1)?.parse().ok()?;
             (parent == postmaster).then_some(pid)
         });
         std::iter::once(postmaster).chain(children).collect()
+    }
+
+    /// The ID of a running server's main process, which starts all the others.
+    fn postmaster(&self, server: usize) -> Option<u32> {
+        self.site.processes[server].as_ref().map(|process| process.id())
     }
 
     /// Connects as the superuser, for example to hold a lock.
@@ -210,7 +217,7 @@ impl Cluster {
 
     /// Shuts a server down in an orderly way, as `pg_ctl stop` does.
     pub fn stop(&mut self, server: usize) -> io::Result<()> {
-        signal("INT", self.pids(server).get(..1).unwrap_or_default())?;
+        signal("INT", self.postmaster(server).as_slice())?;
         self.reap(server)
     }
 
@@ -224,7 +231,7 @@ impl Cluster {
     /// Suspends all processes of a server. Its connections stay open, and the kernel still accepts new ones.
     pub fn freeze(&self, server: usize) -> io::Result<()> {
         // The postmaster comes first, so that it starts no process that we would miss.
-        signal("STOP", self.pids(server).get(..1).unwrap_or_default())?;
+        signal("STOP", self.postmaster(server).as_slice())?;
         signal("STOP", &self.pids(server))
     }
 
@@ -273,8 +280,9 @@ impl Cluster {
                 standby,
                 "greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_lsn())",
             )?;
-            // In a tie, the servers take turns.
-            positions.push((bytes, standby == (old + 1) % self.site.ports.len(), standby));
+            // The standby with the most WAL sorts last and wins. In a tie, the servers take turns.
+            let is_next_in_turn = standby == (old + 1) % self.site.ports.len();
+            positions.push((bytes, is_next_in_turn, standby));
         }
         positions.sort();
         let (_, _, best) = positions

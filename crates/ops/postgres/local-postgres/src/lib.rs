@@ -36,7 +36,9 @@ impl Server {
     ///
     /// If PostgreSQL isn't installed, the error has the kind `NotFound` and says how to install it.
     pub fn start() -> io::Result<Server> {
-        let mut site = Site::create(&std::env::temp_dir(), 1, 1)?;
+        let servers = 1;
+        let wal_segment_megabytes = 1;
+        let mut site = Site::create(&std::env::temp_dir(), servers, wal_segment_megabytes)?;
         site.configure("host all mainstay 127.0.0.1/32 scram-sha-256", "")?;
         site.start_first()?;
         Ok(Server { site })

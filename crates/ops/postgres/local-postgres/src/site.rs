@@ -161,6 +161,7 @@ impl Site {
     pub fn wait_for_session(&mut self, server: usize) -> io::Result<Session> {
         let session = wait_for("the server accepts connections", || {
             match self.processes[server].as_mut().map(Child::try_wait) {
+                // The process has no exit status yet, so it is still running.
                 Some(Ok(None)) => Ok(self.session(server).ok()),
                 _ => {
                     self.processes[server] = None;
@@ -180,6 +181,7 @@ impl Site {
         })
     }
 
+    /// Sends the current list of running servers to the [`JANITOR`] script.
     pub fn tell_janitor(&mut self) -> io::Result<()> {
         let pids = self
             .processes
@@ -199,6 +201,7 @@ impl Site {
         self.hand_over(path)
     }
 
+    /// If we are root, gives a file to the user that runs the servers.
     pub fn hand_over(&self, path: &Path) -> io::Result<()> {
         let chown = |(user, group)| std::os::unix::fs::lchown(path, Some(user), Some(group));
         self.owner.map_or(Ok(()), chown)
@@ -273,11 +276,16 @@ fn free_port() -> io::Result<u16> {
     const FIRST: u32 = 30_000;
     const COUNT: u32 = 2_768;
     static TRIED: AtomicU32 = AtomicU32::new(0);
+    // Each process starts at another place in the range, and each call continues where the last one stopped.
     let start = std::process::id().wrapping_mul(331) % COUNT;
-    let ports = (0..COUNT).map(|_| (FIRST + (start + TRIED.fetch_add(1, Ordering::Relaxed)) % COUNT) as u16);
-    let mut free = ports.filter(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-    free.next()
-        .ok_or_else(|| io::Error::other("cannot listen on any port of 127.0.0.1"))
+    for _ in 0..COUNT {
+        let tried = TRIED.fetch_add(1, Ordering::Relaxed);
+        let port = (FIRST + (start + tried) % COUNT) as u16;
+        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+            return Ok(port);
+        }
+    }
+    Err(io::Error::other("cannot listen on any port of 127.0.0.1"))
 }
 
 fn random_hex(bytes: usize) -> io::Result<String> {

@@ -3,18 +3,18 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 
-/// The burst of a token bucket in bytes, and its bytes per second.
-const OF_STRANGER: Rate = Rate {
+const STRANGER_RATE: Rate = Rate {
     burst: 64 << 10,
     per_second: 250,
 };
-const OF_USER: Rate = Rate {
+const USER_RATE: Rate = Rate {
     burst: 256 << 10,
     per_second: 1000,
 };
 /// A stranger may have many addresses, so beyond this many busy ones, the rest share one bucket.
 const ADDRESSES_MAX: usize = 8;
 
+/// The size of a token bucket and its refill rate, in bytes.
 struct Rate {
     burst: u64,
     per_second: u64,
@@ -23,36 +23,40 @@ struct Rate {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Client {
     User(String),
+    /// A client without a user name. `None` is the shared bucket.
     Stranger(Option<IpAddr>),
 }
 
-/// For each client that has used some of its allowance, the Unix time in milliseconds at which it is whole again.
+/// For each client that has used some of its allowance, the Unix time in milliseconds at which its bucket is full again.
 #[derive(Default)]
 pub(crate) struct Allowances(HashMap<Client, u64>);
 
 impl Allowances {
     /// The client to charge for a failed call, or `None` if its allowance is used up.
     pub fn admit(&mut self, user: &str, address: Option<IpAddr>, now_ms: u64) -> Option<Client> {
-        self.0.retain(|_, whole_at| *whole_at > now_ms);
+        self.0.retain(|_, full_at| *full_at > now_ms);
         let strangers = self
             .0
             .keys()
             .filter(|client| matches!(client, Client::Stranger(_)));
-        let has_own = strangers.count() < ADDRESSES_MAX || self.0.contains_key(&Client::Stranger(address));
+        let has_own_bucket =
+            strangers.count() < ADDRESSES_MAX || self.0.contains_key(&Client::Stranger(address));
         let client = match user {
-            "" => Client::Stranger(address.filter(|_| has_own)),
+            "" if has_own_bucket => Client::Stranger(address),
+            "" => Client::Stranger(None),
             user => Client::User(user.to_owned()),
         };
         let burst_ms = client.cost_ms(client.rate().burst);
-        let whole_at = self.0.entry(client.clone()).or_insert(now_ms);
-        // This leaves room for the debt of a long line, and matters if the clock is set back.
-        *whole_at = (*whole_at).min(now_ms + 2 * burst_ms);
-        (*whole_at < now_ms + burst_ms).then_some(client)
+        let full_at = self.0.entry(client.clone()).or_insert(now_ms);
+        // A long line may overdraw the bucket. We cap that debt at one more burst, which also keeps a clock that is set
+        // back from locking the client out.
+        *full_at = (*full_at).min(now_ms + 2 * burst_ms);
+        (*full_at < now_ms + burst_ms).then_some(client)
     }
 
     pub fn charge(&mut self, client: &Client, bytes: usize) {
-        if let Some(whole_at) = self.0.get_mut(client) {
-            *whole_at += client.cost_ms(bytes as u64);
+        if let Some(full_at) = self.0.get_mut(client) {
+            *full_at += client.cost_ms(bytes as u64);
         }
     }
 }
@@ -60,8 +64,8 @@ impl Allowances {
 impl Client {
     fn rate(&self) -> Rate {
         match self {
-            Client::User(_) => OF_USER,
-            Client::Stranger(_) => OF_STRANGER,
+            Client::User(_) => USER_RATE,
+            Client::Stranger(_) => STRANGER_RATE,
         }
     }
 

@@ -33,7 +33,8 @@ const AUTHOR_BYTES_MAX: usize = 3 * 256;
 const FILES_MIN: i64 = 16;
 /// How many revisions may wait in memory.
 const PENDING_MAX: usize = 1 << 20;
-/// How many revisions from before a time convince us that no earlier one is from after it.
+/// [`Authors::cut`] stops searching once its score has fallen this far below the best. It has then passed so many
+/// revisions from before the requested time that a better cut further back is unlikely.
 const CONVINCING: i64 = 1000;
 
 /// The fields of a slot, as the diagram above shows them.
@@ -74,9 +75,11 @@ pub struct Cut {
 /// What a slot's time means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Timing {
+    /// The proposing member has put this time into the entry.
     Stamped,
+    /// The entry has no stamp, but this member applied it promptly at this time.
     Approximate,
-    /// The revision was written at an unknown time before.
+    /// An upper bound: the revision was written at some unknown earlier time.
     Bound,
 }
 
@@ -146,10 +149,12 @@ impl Authors {
 
     /// Notes the origin of a new revision, in memory. `seen` is only called for an entry without a stamp.
     pub fn add(&self, revision: Revision, proposal: &Proposal<'_>, seen: impl FnOnce() -> Seen) {
-        let (unix_ms, timing) = match proposal.stamp.ok_or_else(seen) {
-            Ok(stamp) => (stamp.unix_ms, Timing::Stamped),
-            Err(seen) if seen.is_prompt => (seen.unix_ms, Timing::Approximate),
-            Err(seen) => (seen.unix_ms, Timing::Bound),
+        let (unix_ms, timing) = match proposal.stamp {
+            Some(stamp) => (stamp.unix_ms, Timing::Stamped),
+            None => match seen() {
+                applied if applied.is_prompt => (applied.unix_ms, Timing::Approximate),
+                applied => (applied.unix_ms, Timing::Bound),
+            },
         };
         let Pending { slots, authors } = &mut *lock(&self.pending);
         if slots.len() >= PENDING_MAX {
@@ -220,6 +225,12 @@ impl Authors {
         Ok(())
     }
 
+    /// Writes the pending revisions, so that a read finds them. It removes no files, and an error only leaves those
+    /// revisions unknown.
+    fn flush_for_read(&self) {
+        drop(self.flush(Revision::ZERO));
+    }
+
     /// Writes adjacent slots, and those of their authors that the file doesn't have yet.
     fn write_run(&self, writer: &mut Writer, run: &[PendingSlot], authors: &[u8]) -> io::Result<()> {
         let mut table = Vec::with_capacity(run.len() * SLOT_BYTES);
@@ -279,7 +290,7 @@ impl Authors {
     /// Stamps come from several clocks, so they needn't ascend. We choose the cut that leaves the fewest of them on the
     /// wrong side, and the earliest of those. One wrong clock therefore doesn't move the cut far.
     pub fn cut(&self, unix_ms: u64, newest: Revision) -> Option<Cut> {
-        drop(self.flush(Revision::ZERO));
+        self.flush_for_read();
         let mut search = CutSearch::new(unix_ms, newest);
         let mut table = vec![0; TABLE_BYTES as usize];
         for number in self
@@ -289,8 +300,10 @@ impl Authors {
             .filter(|number| *number <= newest.0 / SLOTS)
         {
             let len = File::open(self.path(number)).and_then(|file| file.read_at(&mut table, 0));
-            for (at, bytes) in table[..len.unwrap_or(0)].as_chunks().0.iter().enumerate().rev() {
+            let (slots, _) = table[..len.unwrap_or(0)].as_chunks::<SLOT_BYTES>();
+            for (at, bytes) in slots.iter().enumerate().rev() {
                 let revision = Revision(number * SLOTS + at as i64);
+                // No write creates revision 1, so it is visited separately below.
                 if !(Revision(2)..=newest).contains(&revision) {
                     continue;
                 }
@@ -310,7 +323,7 @@ impl Authors {
     }
 
     fn slot(&self, revision: Revision) -> Option<(Slot, File)> {
-        drop(self.flush(Revision::ZERO));
+        self.flush_for_read();
         let file = File::open(self.path(revision.0 / SLOTS)).ok()?;
         let mut bytes = [0; SLOT_BYTES];
         let offset = u64::try_from(revision.0 % SLOTS).ok()? * SLOT_BYTES as u64;
@@ -427,6 +440,7 @@ impl CutSearch {
         }
     }
 
+    /// Judges the cut just after `revision`, and then adds the revision to the score. `time` is `None` if it is unknown.
     fn visit(&mut self, revision: Revision, time: Option<Time>) {
         let is_earlier = time.is_some_and(|time| time.unix_ms < self.unix_ms);
         let candidate = self.candidate.take();

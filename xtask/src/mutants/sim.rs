@@ -148,7 +148,7 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant(
         "free a page that a reader still uses",
-        "crates/storage/bbolt/src/space.rs",
+        "crates/storage/bbolt/src/allocator.rs",
         "let keep = reaches(*freed, *born);",
         "let keep = reaches(*freed, *born) && false;",
     ),

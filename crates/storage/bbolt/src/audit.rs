@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 
+use crate::allocator::PageSet;
 use crate::check::Checker;
 use crate::page::{BucketRoot, Page};
 use crate::seal::Link;
-use crate::space::PageSet;
 use crate::tree::DEPTH_MAX;
 use crate::{Error, Snapshot};
 

@@ -5,12 +5,12 @@
 
 use bytes::Bytes;
 
+use crate::allocator::{PageSet, Run};
 use crate::meta::Meta;
 use crate::open::read_freelist;
 use crate::page::{BucketRoot, Page};
 use crate::pager::Pager;
 use crate::seal::Link;
-use crate::space::{PageSet, Run};
 use crate::tree::DEPTH_MAX;
 use crate::{Error, Violation, Wait};
 

@@ -1,7 +1,7 @@
 //! An open data file, shared by one writer and any number of readers.
 //!
 //! Each commit produces a new immutable state, identified by its txid. A reader pins a state by taking a snapshot,
-//! which keeps the allocator in `space` from reusing that state's pages. Readers and the writer use separate locks, so
+//! which keeps the allocator from reusing that state's pages. Readers and the writer use separate locks, so
 //! a reader never waits for a commit's I/O.
 //!
 //! This module also enforces the order that makes commits atomic: sync the new pages, write the meta page, sync again,
@@ -18,18 +18,18 @@ use bytes::Bytes;
 use disk::{Disk, File};
 use mutex::lock;
 
+use crate::allocator::{Run, Space};
 use crate::batch::BucketBatch;
 use crate::check::Checker;
 use crate::error::is_out_of_space;
-use crate::free_pages;
 use crate::meta::{META_BYTES, Meta, write_stamp};
 use crate::node::Op;
 use crate::open::{self, FoundMeta};
 use crate::page::Page;
 use crate::pager::{Dirty, Pager};
+use crate::reachable;
 use crate::seal::{Link, Seal};
 use crate::snapshot::Snapshot;
-use crate::space::{Run, Space};
 use crate::stream::Stream;
 use crate::tree::{Edit, Header};
 use crate::{Batch, Error, Violation, Wait};
@@ -307,7 +307,7 @@ impl Db {
         // this snapshot nor in `known`. The walk needs no lock, because concurrent commits can't allocate these pages
         // until we add them to the allocator below.
         let high_water = snapshot.pin.state.meta.high_water;
-        let reached = free_pages::reached(&self.inner.pager, &snapshot.pin.state.meta)?;
+        let reached = reachable::reached(&self.inner.pager, &snapshot.pin.state.meta)?;
         let mut writer = lock(&self.inner.writer);
         if std::mem::take(&mut writer.free_pages_unknown) {
             for id in (2..high_water).filter(|id| !reached.contains(*id) && !known.contains(*id)) {

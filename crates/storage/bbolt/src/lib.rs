@@ -29,7 +29,7 @@
 //!
 //! A good place to start reading is `db`, which owns the file. Reads go through `snapshot` and `cursor`, which get
 //! their pages from `pager` and its `cache`. A commit builds new pages in `tree` and `node`, and allocates them from
-//! `space`. `shrink` makes the file smaller while it is in use, `check` looks for damage, and `raw` lets tests
+//! `allocator`. `shrink` makes the file smaller while it is in use, `check` looks for damage, and `raw` lets tests
 //! cause some.
 //!
 //! Throughout the crate, a *state* is the content of the file after one commit, numbered by its transaction ID (txid).
@@ -66,6 +66,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod allocator;
 mod audit;
 mod batch;
 mod buffers;
@@ -75,7 +76,6 @@ mod compact;
 mod cursor;
 mod db;
 mod error;
-mod free_pages;
 mod meta;
 mod node;
 mod open;
@@ -83,11 +83,11 @@ mod page;
 mod pager;
 mod protect;
 pub mod raw;
+mod reachable;
 mod scrub;
 mod seal;
 mod shrink;
 mod snapshot;
-mod space;
 mod stream;
 mod tree;
 mod usage;

@@ -10,13 +10,13 @@ use std::sync::{Arc, OnceLock};
 
 use disk::{Disk, File, Lock, Open};
 
+use crate::allocator::{PageSet, Run};
 use crate::buffers::PageBuffers;
 use crate::cache::Cache;
 use crate::error::is_out_of_space;
 use crate::meta::{FRESH_PAGES, META_BYTES, Meta, USED_BYTES, fresh_file, page_size_is_valid};
 use crate::page::{FREELIST, HEADER_BYTES, read_u16, read_u64};
 use crate::pager::Pager;
-use crate::space::{PageSet, Run};
 use crate::{Error, Options, Wait};
 
 /// An open file and its newest state.

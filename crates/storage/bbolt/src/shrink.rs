@@ -13,13 +13,13 @@ use std::collections::HashSet;
 use bytes::Bytes;
 
 use crate::Error;
+use crate::allocator::Space;
 use crate::db::{Db, build_top};
 use crate::node::Op;
 use crate::page::{BucketRoot, ELEMENT_BYTES, HEADER_BYTES, Page};
 use crate::pager::Dirty;
 use crate::seal::Link;
 use crate::snapshot::{Snapshot, Wait};
-use crate::space::Space;
 use crate::tree::{DEPTH_MAX, Edit};
 
 /// Adjacent leaves are merged only if that saves at least `1 / MERGE_FREES_ONE_OF` of the pages that they occupy.

@@ -16,7 +16,7 @@ use crate::seal::Link;
 use crate::stream::Stream;
 use crate::tree::DEPTH_MAX;
 use crate::usage::{self, BucketUsage};
-use crate::{Error, free_pages};
+use crate::{Error, reachable};
 
 /// The behaviour of a read when a page is not in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -208,7 +208,7 @@ impl Snapshot {
             free.sort_unstable();
             return Ok(free);
         }
-        let reached = free_pages::reached(pager, meta)?;
+        let reached = reachable::reached(pager, meta)?;
         Ok((2..meta.high_water).filter(|id| !reached.contains(*id)).collect())
     }
 

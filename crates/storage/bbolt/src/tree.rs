@@ -6,11 +6,11 @@
 
 use bytes::Bytes;
 
+use crate::allocator::Space;
 use crate::node::{Branch, Child, Leaf, Node, Op};
 use crate::page::{BUCKET, BUCKET_BYTES, BucketRoot, Page};
 use crate::pager::{Dirty, Pager};
 use crate::seal::{Link, Seal};
-use crate::space::Space;
 use crate::{Error, Wait};
 
 /// The maximum depth of a valid tree. Even with only two children per branch, a deeper tree would need 2^64 pages.

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 
+use crate::allocator::PageSet;
 use crate::meta::Meta;
 use crate::page::{BucketRoot, Page};
 use crate::pager::Pager;
 use crate::seal::Link;
-use crate::space::PageSet;
 use crate::{Error, Wait};
 
 /// The maximum nesting depth of buckets. Real files have only a few levels, but a damaged file could have as many

@@ -10,7 +10,7 @@
 mod allowances;
 mod authors;
 pub mod changes;
-mod line;
+mod json;
 mod log;
 mod record;
 mod subject;

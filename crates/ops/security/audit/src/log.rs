@@ -19,7 +19,7 @@ use state_machine::author::{Change, Proposal};
 use types::{ClusterId, LogIndex, MemberId};
 
 use crate::allowances::Allowances;
-use crate::line::{Line, Times};
+use crate::json::{Line, Times};
 use crate::record::{self, Call, Outcome};
 
 /// The most bytes that wait in memory.

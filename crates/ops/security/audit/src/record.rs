@@ -11,7 +11,7 @@ use prost::Message;
 use state_machine::EntryKind;
 use state_machine::author::{Change, Proposal};
 
-use crate::line::{Line, Times};
+use crate::json::{Line, Times};
 use crate::subject::{lists_alarms, subject};
 use crate::txn;
 
@@ -173,7 +173,7 @@ mod tests {
     use console_values::SECRET_NAME_PREFIXES;
 
     use super::*;
-    use crate::line::TEXT_BYTES_MAX;
+    use crate::json::TEXT_BYTES_MAX;
 
     #[test]
     fn a_client_cannot_disguise_the_key_that_it_reads() {

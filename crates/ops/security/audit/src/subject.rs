@@ -11,7 +11,7 @@ use api::method::Method;
 use prost::Message;
 use state_machine::author::fields;
 
-use crate::line::Line;
+use crate::json::Line;
 
 // The fields that we read in place. The test below checks them against the generated types.
 const KEY: u64 = 1;

@@ -1,16 +1,16 @@
 //! Finds the members of a new cluster when they aren't listed in `--initial-cluster`.
 //!
 //! There are two ways to do so. With a discovery service, which is another etcd cluster, each member registers itself
-//! and waits for the others (`joining`, with the key layout in `registry` and the gRPC client in `service`). With DNS
+//! and waits for the others (`v3`, with the key layout in `registry` and the gRPC client in `service`). With DNS
 //! discovery, the members are listed in the SRV records of a domain (`records`). Either way, discovery only happens on
 //! the first start, before the member has a WAL.
 //!
 //! etcd: server/embed/config.go, PeerURLsMapAndToken; server/etcdserver/api/v3discovery.
 
-mod joining;
 mod records;
 mod registry;
 mod service;
+mod v3;
 
 use std::net::{SocketAddr, ToSocketAddrs};
 
@@ -21,8 +21,8 @@ use member::InitialMember;
 use types::MemberId;
 
 use crate::startup::bootstrap::initial_cluster;
-use joining::Joining;
 use service::Grpc;
+use v3::Joining;
 
 /// Fills in `--initial-cluster` for a member without a WAL. With DNS discovery it lists all members. With a discovery
 /// service it lists only this member, and the others are found later by [`join`].

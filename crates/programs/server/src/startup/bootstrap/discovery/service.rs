@@ -10,8 +10,8 @@ use prost::Message;
 use tokio::time::{Instant, sleep, timeout_at};
 use types::Revision;
 
-use super::joining::Service;
 use super::registry::Entry;
+use super::v3::Service;
 
 const TIMED_OUT: &str = "context deadline exceeded";
 /// The response size limit, far above any realistic member list.

@@ -6,13 +6,13 @@
 
 use bytes::Bytes;
 
+use crate::allocator::PageSet;
 use crate::meta::Meta;
 use crate::page::{
     BRANCH, BUCKET, BucketRoot, ELEMENT_BYTES, HEADER_BYTES, LEAF, read_u16, read_u32, read_u64,
 };
 use crate::pager::Pager;
 use crate::seal::Link;
-use crate::space::PageSet;
 use crate::{Error, Wait};
 
 /// Pages that are at most this far apart are fetched with a single read.

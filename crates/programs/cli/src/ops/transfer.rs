@@ -272,7 +272,7 @@ fn check_prefixes(context: &Context, document: &Document) -> Result<(), Failure>
         (_, Some(to)) if plan::is_root(to) => {
             "--to is empty or only a slash, so this could change keys anywhere in the cluster"
         }
-        (None, Some(to)) if is_open(to) => {
+        (None, Some(to)) if ends_mid_name(to) => {
             let text =
                 "the file names no prefix to replace, so --to would be joined to the front of each key";
             return Err(Failure::bad_args(text).with_tip(

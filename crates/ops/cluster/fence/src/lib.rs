@@ -186,7 +186,8 @@ impl Standing {
             self.note_record(*id, *is_disregarded);
         }
         let room = ENTRIES_MAX.saturating_sub(self.replaces.len());
-        self.replaces.extend(other.replaces.iter().take(room));
+        let unknown = &other.replaces - &self.replaces;
+        self.replaces.extend(unknown.into_iter().take(room));
         self.inherit(other.inherited.iter().copied());
         self.note_evicted(&other.evicted);
         self.is_copy |= other.is_copy;

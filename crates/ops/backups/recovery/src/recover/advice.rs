@@ -137,7 +137,7 @@ impl Recovery<'_> {
                 .to_owned(),
             Refusal::MountPoint(dir) if *dir == self.dirs.wal_dir() => format!(
                 "move the WAL's files into a new directory inside it, and give the member --wal-dir={} from now on",
-                dir.join("wal").display()
+                quote_path(&dir.join("wal"))
             ),
             Refusal::MountPoint(_) => format!(
                 "one volume has to hold the whole data directory. Copy {0} elsewhere with 'cp -a', mount the volume at {0}, \
@@ -167,7 +167,7 @@ impl Recovery<'_> {
             Refusal::NoWalDir(dir) => format!(
                 "give the --wal-dir of the member, or mount its disk. If the WAL is lost, create the directory, and this \
                  command can rebuild the member from its data file or from the other members: mkdir -p {}",
-                installation::quote(&dir.to_string_lossy())
+                quote_path(dir)
             ),
             Refusal::InsideDataDir(_) => "give the folder that contains it as --data-dir".to_owned(),
             Refusal::AboveDataDir(dir) => {
@@ -195,7 +195,7 @@ impl Recovery<'_> {
             Refusal::Corrupt | Refusal::Outvoted => format!(
                 "the minority is not always wrong. If you have checked that this member has the right \
                  data, add --snapshot={}. Otherwise recover on another member, or from the backup by --at=latest",
-                self.dirs.data_file().display()
+                quote_path(&self.dirs.data_file())
             ),
             Refusal::DifferentHistories { .. } => {
                 "select the backup by --at=latest or --from, or this member by --no-backup".to_owned()
@@ -296,13 +296,13 @@ impl Recovery<'_> {
     fn how_to_keep_data(&self) -> String {
         if self.seen.local.member_id.is_some_and(MemberId::is_replica) {
             let wal_flag = match &self.dirs.wal {
-                Some(dir) => format!(" --wal-dir={}", dir.display()),
+                Some(dir) => format!(" --wal-dir={}", quote_path(dir)),
                 None => String::new(),
             };
             format!(
                 "stop all members, save this replica's data with 'mainstay utl inspect {}{wal_flag} --save=replica.db', copy that \
                  file to a voter's machine, and there run 'mainstay recover --snapshot=replica.db --cluster-id={:x}'",
-                self.dirs.data.display(),
+                quote_path(&self.dirs.data),
                 self.seen.local.cluster_id.unwrap_or_default()
             )
         } else if self.is_only_voter() {
@@ -419,7 +419,7 @@ impl Recovery<'_> {
         } else {
             text += &format!(
                 ". The last resort is --snapshot={}",
-                self.dirs.data_file().display()
+                quote_path(&self.dirs.data_file())
             );
         }
         text
@@ -505,7 +505,7 @@ impl Recovery<'_> {
         let dirs = [self.dirs.data.join("member")]
             .into_iter()
             .chain(self.dirs.wal.clone());
-        let dirs = Vec::from_iter(dirs.map(|dir| installation::quote(&dir.to_string_lossy())));
+        let dirs = Vec::from_iter(dirs.map(|dir| quote_path(&dir)));
         let name = installation::quote(&self.config().name);
         let peer_urls = self.seen.peer_urls.join(",");
         let is_listed = self
@@ -597,4 +597,8 @@ fn files_with_doubts(dirs: &crate::exchange::Directories) -> String {
     let present = files.iter().filter(|file| file.exists());
     let names: Vec<String> = present.map(|file| file.display().to_string()).collect();
     names.join(" and the file ")
+}
+
+fn quote_path(path: &std::path::Path) -> String {
+    installation::quote(&path.to_string_lossy())
 }

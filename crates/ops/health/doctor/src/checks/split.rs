@@ -164,7 +164,7 @@ fn likely_keeper(cluster: &Cluster, our_revision: Revision, other: &ForeignMembe
     }
     let mut earlier = cluster.hosts().flat_map(|(_, host)| &host.earlier_data);
     let has_lost_data = earlier.any(|data| data.is_recorded || data.is_refounded);
-    match their_lead > RECOVERY_LEAP || has_lost_data || other.voters > our_voters {
+    match their_lead >= RECOVERY_LEAP || has_lost_data || other.voters > our_voters {
         true => Keeper::Theirs,
         false => Keeper::Ours,
     }

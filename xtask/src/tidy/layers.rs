@@ -29,7 +29,7 @@ const MEMBER_USERS: &[&str] = &["console", "usage-stats"];
 
 /// A crate below `crates`.
 pub struct Crate {
-    /// The name of the folder in `crates` that it is under.
+    /// The name of the folder that contains the crate's own folder.
     pub layer: String,
     /// The text of its Cargo.toml.
     pub manifest: String,
@@ -99,8 +99,8 @@ mod tests {
             ("core/other", "[dependencies]\nraft.workspace = true", 0),
             ("net/rafthttp", "[dependencies]\nraft.workspace = true", 0),
             ("net/client", "[dependencies]\nraft.workspace = true", 1),
-            ("ops/web/console", "[dependencies]\nmember.workspace = true", 0),
-            ("ops/backups/backup", "[dependencies]\nmember.workspace = true", 1),
+            ("ops/console", "[dependencies]\nmember.workspace = true", 0),
+            ("ops/backup", "[dependencies]\nmember.workspace = true", 1),
             ("programs/server", "[dependencies]\nsim.workspace = true", 1),
             ("misc/tool", "", 1),
         ] {

@@ -29,7 +29,7 @@ const MEMBER_USERS: &[&str] = &["console", "usage-stats"];
 
 /// A crate below `crates`.
 pub struct Crate {
-    /// The name of the folder that contains the crate's own folder.
+    /// The name of the folder in `crates` that it is under.
     pub layer: String,
     /// The text of its Cargo.toml.
     pub manifest: String,

@@ -29,7 +29,7 @@ impl Raft {
         self.is_disk_slow = is_slow;
     }
 
-    /// Times how long each member takes to reach what was the end of the log, and starts over once it has.
+    /// Measures each member's lag: we note the log's last index, count the ticks until the member has it, and repeat.
     pub(crate) fn tick_lags(&mut self) {
         for Progress { lag, matched, .. } in &mut self.peers {
             lag.ticks = lag.ticks.saturating_add(1);

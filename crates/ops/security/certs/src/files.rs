@@ -71,7 +71,8 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), Error> {
     write().map_err(at(path))
 }
 
-/// Hands what root has made to the owner of its directory. For anybody else this fails, and doesn't matter.
+/// Gives a new file or folder the owner of its parent, so that a member can read what root has created. We ignore errors,
+/// because only root may change an owner.
 fn inherit_owner(path: &Path) {
     let _ = fs::metadata(parent(path)).and_then(|dir| lchown(path, Some(dir.uid()), None));
 }

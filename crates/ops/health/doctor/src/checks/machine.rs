@@ -253,7 +253,7 @@ pub(super) const CLOCK: Check = Check {
                 .filter_map(|member| Some((member, member.clock?)))
         };
         if clocks().count() < 2 {
-            // A single member passes the check. In a larger cluster, we lack the facts for it.
+            // A lone member has no clock to disagree with. In a larger cluster, we skip the check.
             let is_alone = cluster.members.len() == 1 && !cluster.may_lack_members;
             return is_alone.then(Vec::new);
         }

@@ -2,7 +2,7 @@ module mainstay/interop/suites
 
 go 1.26.0
 
-require go.etcd.io/etcd/tests/v3 v3.7.4
+require go.etcd.io/etcd/tests/v3 v3.7.5
 
 require (
 	github.com/VividCortex/ewma v1.2.0 // indirect
@@ -51,7 +51,7 @@ require (
 	github.com/tmc/grpc-websocket-proxy v0.0.0-20220101234140-673ab2c3ae75 // indirect
 	github.com/xiang90/probing v0.0.0-20221125231312-a49e3df8f510 // indirect
 	go.etcd.io/bbolt v1.5.1 // indirect
-	go.etcd.io/etcd/api/v3 v3.7.5 // indirect; the tests expect the version in this module
+	go.etcd.io/etcd/api/v3 v3.7.5 // indirect
 	go.etcd.io/etcd/client/pkg/v3 v3.7.5 // indirect
 	go.etcd.io/etcd/client/v3 v3.7.5 // indirect
 	go.etcd.io/etcd/etcdctl/v3 v3.7.5 // indirect

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// The failpoints of etcd 3.7 and its main branch, sorted by name. Some have no effect in Mainstay, and
 /// docs/contributing/testing.md lists which.
-pub(crate) const NAMES: [&str; 48] = [
+pub(crate) const NAMES: [&str; 50] = [
     "afterCommit",
     "afterIsMemberExist",
     "afterStartDBTxn",
@@ -54,6 +54,8 @@ pub(crate) const NAMES: [&str; 48] = [
     "raftBeforeSaveSnap",
     "raftBeforeWALSaveSnaphot", // etcd's spelling
     "raftDropHeartbeat",
+    "snapDBDirSyncError",
+    "snapDBRenameBeforeDirSync",
     "walAfterSync",
     "walBeforeSync",
 ];

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use disk::Disk;
+use failpoint::failpoint;
 use mvcc::schema;
 use types::LogIndex;
 use wal::snapfile;
@@ -46,17 +47,22 @@ pub fn accept_snapshot(
         let path = snapfile::db_path(&config.snap_dir(), index);
         let failed = |error| Error::io(&path, error);
         let names = disk.open_dir(&disk::parent(&path)).map_err(failed)?;
+        let sync_names = || {
+            failpoint!("snapDBDirSyncError", |text: &str| std::io::Error::other(text));
+            names.sync()
+        };
         // If the same snapshot arrived before, keep the existing file, because it may already be being installed (etcd:
         // `snap/db.go`, `SaveDBFrom`).
         if disk.metadata(&path).map_err(failed)?.is_some() {
             drop(disk.remove_file(received));
             // Sync the directory anyway. The process that put the existing file there may have been killed before doing
             // so.
-            names.sync().map_err(failed)?;
+            sync_names().map_err(failed)?;
             return Ok(path);
         }
         disk.rename(received, &path).map_err(failed)?;
-        if let Err(error) = names.sync() {
+        failpoint!("snapDBRenameBeforeDirSync");
+        if let Err(error) = sync_names() {
             // The directory sync failed, so the rename may not survive a crash. Remove the file to keep the next
             // attempt from relying on it.
             drop(disk.remove_file(&path));

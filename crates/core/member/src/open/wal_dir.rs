@@ -625,9 +625,11 @@ fn check_data_file(
         });
         return Err(Error::Damaged {
             path: end.segment.clone(),
+            // Both phrases about the commit index are etcd's (`etcdserver/bootstrap.go`), so scripts may look for them.
             reason: format!(
                 "adjusted commit index {} exceeds the last WAL entry index {last}{torn}: {db} has newer data than the \
-                 WAL, which was cut short, or belongs to another member. Restore the missing segments if you can",
+                 WAL. When the adjusted commit index is ahead of the last WAL entry, the WAL was cut short, or belongs \
+                 to another member. Restore the missing segments if you can",
                 known.applied
             ),
         });

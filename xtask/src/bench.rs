@@ -2,10 +2,11 @@
 //!
 //! Both servers run one after the other on the same machine under the same load, so the ratios carry over to other
 //! machines better than the absolute numbers do. The submodules measure the cost of the console, latency during
-//! maintenance work, behaviour under overload, and members on a journal.
+//! maintenance work, behaviour under overload, a Kubernetes control plane, and members on a journal.
 
 mod chart;
 mod console;
+mod control_plane;
 mod disturbance;
 mod failover;
 mod journal;
@@ -156,6 +157,8 @@ pub struct Options {
     scenarios: Vec<String>,
     #[command(flatten)]
     journal: journal::Options,
+    #[command(flatten)]
+    control_plane: control_plane::Options,
 }
 
 impl Options {
@@ -247,6 +250,9 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     }
     if options.journal.journal {
         return journal::compare(options);
+    }
+    if options.control_plane.enabled {
+        return control_plane::compare(options);
     }
     let rows = rows(options)?;
     let peers = peers::provide(&[peers::CURRENT_LINE])?;

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::thread;
 
-use conformance::browser::Browser;
+use conformance::browser::{self, Browser};
 use conformance::cluster::Cluster;
 use conformance::console::Console;
 use conformance::{Harness, Member, Program, Stop};
@@ -16,7 +16,7 @@ const READ_WRITE: &str = "--console=read-write";
 
 /// A cluster, and a browser for the console of its first member.
 struct Visit<'a> {
-    tab: Browser,
+    tab: Box<dyn Browser>,
     cluster: Cluster<'a>,
     clients: Vec<Child>,
 }
@@ -32,7 +32,7 @@ fn visit(members: usize, flags: &[&str], scenario: impl FnOnce(&mut Visit)) {
             &vec![Program::Mainstay("3.7"); members],
             &flags,
         ),
-        tab: Browser::start(),
+        tab: browser::start(),
         clients: Vec::new(),
     };
     scenario(&mut visit);
@@ -131,7 +131,7 @@ impl Drop for Visit<'_> {
     }
 }
 
-fn sign_in(tab: &mut Browser, user: &str, password: &str) {
+fn sign_in(tab: &mut dyn Browser, user: &str, password: &str) {
     tab.fill("[name=user]", user);
     tab.fill("[name=password]", password);
     tab.press("Enter");
@@ -226,10 +226,10 @@ fn a_member_without_a_quorum_accepts_a_password_and_names_the_missing_members() 
         visit.cluster.stop(1, Stop::Kill);
         visit.cluster.stop(2, Stop::Kill);
         visit.open("");
-        sign_in(&mut visit.tab, "root", "wrong");
+        sign_in(&mut *visit.tab, "root", "wrong");
         visit.tab.see("[role=alert]", &["password"]);
         visit.audit();
-        sign_in(&mut visit.tab, "root", "open-sesame");
+        sign_in(&mut *visit.tab, "root", "open-sesame");
         visit.tab.see(".outage h1", &["Only 1 of 3 voters is up"]);
         visit.tab.see("tr", &["m1", "Down since"]);
         visit.tab.see("tr", &["m2", "Down since"]);
@@ -274,7 +274,7 @@ fn the_pages_work_for_a_user_who_may_read_one_prefix() {
         visit.ctl("user grant-role dev app");
         visit.enable_auth();
         visit.open("");
-        sign_in(&mut visit.tab, "dev", "open-sesame");
+        sign_in(&mut *visit.tab, "dev", "open-sesame");
         for (view, text) in [
             ("", "Recent events"),
             ("cluster", "Recorded since"),
@@ -465,7 +465,7 @@ fn the_backups_page_has_a_timeline() {
 fn the_address_of_the_member_leads_to_the_console() {
     let harness = Harness::find();
     let cluster = Cluster::start(&harness, "console", &[Program::Mainstay("3.7")], &[]);
-    let mut tab = Browser::start();
+    let mut tab = browser::start();
     tab.open(&cluster.endpoint(0));
     tab.see("tr", &["m0", "Leader"]);
 }
@@ -530,7 +530,7 @@ fn another_site_can_neither_change_a_key_nor_show_the_console_in_a_frame() {
         let save = format!(
             "Promise.allSettled(['cors', 'no-cors'].map(mode => fetch('{home}api/save', {{...{request}, mode}})))"
         );
-        let mut attacker = Browser::start();
+        let mut attacker = browser::start();
         attacker.open(&other_site());
         attacker.see("h1", &["Another site"]);
         attacker.eval(&save);
@@ -588,7 +588,7 @@ fn watch_shows_each_event_once_after_a_lost_connection_and_a_pause() {
 
 /// Presses `key` until the element with this text has the focus, then presses Enter. The focus indicator must be
 /// visible after every step.
-fn choose(tab: &mut Browser, key: &str, text: &str) {
+fn choose(tab: &mut dyn Browser, key: &str, text: &str) {
     for _ in 0..30 {
         tab.press(key);
         let focus = tab.eval(
@@ -616,7 +616,7 @@ fn the_keyboard_alone_finds_a_key_compares_revisions_and_returns() {
         visit.tab.type_text("onfi");
         visit.tab.see("dialog", &["/app/config"]);
         visit.audit();
-        let tab = &mut visit.tab;
+        let tab = &mut *visit.tab;
         choose(tab, "ArrowDown", "/app/config");
         tab.see("h2", &["Revision 3"]);
         tab.press("[");
@@ -650,10 +650,10 @@ fn a_copied_address_opens_the_same_view_in_another_browser_after_sign_in() {
             (visit.tab.eval("location.href"), shown)
         });
         visit.enable_auth();
-        let mut other = Browser::start();
+        let mut other = browser::start();
         for (address, shown) in addresses {
             other.open(address.as_str().expect("a URL"));
-            sign_in(&mut other, "root", "open-sesame");
+            sign_in(&mut *other, "root", "open-sesame");
             other.see("main:has(ins)", &[shown, "before", "after"]);
             other.click("Sign out");
             other.see("h1", &["Sign in"]);

@@ -59,6 +59,11 @@ fn undo_from_the_history(shell: &Shell) {
 
     let revision = shell.put("app/a=wrong");
     shell.expect(
+        "undo app/a --overwrite --dry-run",
+        0,
+        &[&format!("only its last change, add --before={revision}")],
+    );
+    shell.expect(
         &format!("undo app/a --before={revision} --deleted-only"),
         0,
         &["nothing to change"],
@@ -515,6 +520,26 @@ fn the_advice_for_keys_that_were_deleted_one_by_one_restores_them_all() {
         .expect("advice");
     shell.ok(&format!("undo app/ --prefix --yes {flags}"));
     assert_eq!(shell.pairs("app/"), "app/a=1 app/b=2 app/c=3");
+}
+
+#[test]
+fn each_kubernetes_object_comes_back_in_a_revision_of_its_own() {
+    let (shell, _server, _member) = alone("undo-revisions", &[]);
+    let secrets = "/registry/secrets/shop/a=x /registry/secrets/shop/b=x /registry/secrets/shop/c=x";
+    let namespace =
+        r#"/custom/namespaces/shop={"metadata":{}} /custom/secrets/shop/a=x /custom/secrets/shop/b=x"#;
+    for (pairs, undo, revisions) in [
+        ("/app/a=x /app/b=x", "/app/ --prefix", 1),
+        (secrets, "/registry/ --prefix", 3),
+        (namespace, "/custom/ --namespace=shop", 3),
+    ] {
+        let revision = shell.put(pairs);
+        shell.ok("del / --prefix");
+        let before = shell.put("marker=x");
+        shell.ok(&format!("undo {undo} --revision={revision} --yes"));
+        assert_eq!(shell.pairs("/"), pairs);
+        assert_eq!(shell.put("marker=x"), before + revisions + 1, "{undo}");
+    }
 }
 
 #[test]

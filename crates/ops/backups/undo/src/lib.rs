@@ -47,6 +47,7 @@ pub fn plan(host: &dyn Host, options: &Options) -> Result<Undo, Error> {
         None => plain::plan(&mut reader, revision)?,
     };
     undo.plan.cluster_id = Some(reader.cluster_id);
+    undo.plan.is_kubernetes = options.namespace.is_some();
     Ok(undo)
 }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use crate::error::Error;
 use crate::host::Connection;
-use crate::rules::{Skip, is_same};
+use crate::rules::{Skip, is_same, kubernetes_path};
 
 /// The size of a transaction. Both limits are below those of a member with default settings.
 const BATCH_KEYS: usize = 100;
@@ -36,6 +36,8 @@ pub struct Plan {
     pub notes: Vec<String>,
     /// Set if others are expected to create some of the keys while we work, so that this is no reason to fail.
     pub expects_conflicts: bool,
+    /// Set if the keys are known to be Kubernetes objects, even under an unusual `--etcd-prefix`.
+    pub is_kubernetes: bool,
     /// The cluster that the preview is about, if the plan will be written through another connection.
     pub cluster_id: Option<u64>,
 }
@@ -112,7 +114,7 @@ impl Plan {
         let mut progress = (member.progress)("writing", self.steps.len() as u64);
         let mut batches = VecDeque::from([&mut self.steps[..]]);
         while let Some(steps) = batches.pop_front().filter(|steps| !steps.is_empty()) {
-            let length = batch_length(steps);
+            let length = batch_length(steps, self.is_kubernetes);
             let (batch, rest) = steps.split_at_mut(length);
             if !rest.is_empty() {
                 batches.push_front(rest);
@@ -133,12 +135,16 @@ impl Plan {
 }
 
 /// How many of the first `steps` go into one transaction. A step that exceeds the limit by itself goes alone.
-fn batch_length(steps: &[Step]) -> usize {
+///
+/// So does a Kubernetes object. The API server resumes a slow watcher after the last revision that it has sent, so a
+/// controller would never learn of the other objects in that revision (k8s.io/apiserver: pkg/storage/cacher/cacher.go).
+fn batch_length(steps: &[Step], is_kubernetes: bool) -> usize {
     let mut bytes = 0;
     for (at, step) in steps.iter().enumerate() {
         // The key appears both in the condition and in the write.
         bytes += 2 * step.wanted.key.len() + step.wanted.value.len();
-        if at == BATCH_KEYS || bytes > BATCH_BYTES {
+        let is_object = is_kubernetes || kubernetes_path(&step.wanted.key).is_some();
+        if is_object || at == BATCH_KEYS || bytes > BATCH_BYTES {
             return at.max(1);
         }
     }

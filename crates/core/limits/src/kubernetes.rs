@@ -74,6 +74,7 @@ pub(crate) fn name(key: &[u8]) -> Option<String> {
     let path = key[range.start..range.end - 1].escape_ascii().to_string();
     Some(match (path.as_str(), path.split_once('/')) {
         ("minions", _) => "nodes".to_owned(),
+        ("controllers", _) => "replicationcontrollers".to_owned(),
         ("services/specs", _) => "services".to_owned(),
         ("services/endpoints", _) => "endpoints".to_owned(),
         (_, Some((group, plural))) => format!("{plural}.{group}"),

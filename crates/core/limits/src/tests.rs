@@ -118,6 +118,11 @@ fn a_mistake_in_the_file_is_reported_with_its_line() {
         summary("#\n/b bytes=1024\n/a keys=1\n")
     );
     assert_ne!(summary("/a keys=1"), summary("/a keys=1 warn"));
+    // Members of earlier releases report this digest.
+    assert_eq!(
+        summary("/a keys=1\n/t/*/x/ bytes=1KiB warn"),
+        "2 with the digest 59256ba7"
+    );
 }
 
 #[test]
@@ -322,6 +327,18 @@ fn no_number_of_small_updates_fills_the_store() {
         }
     }
     assert_eq!(measure(&member, 0), 90);
+}
+
+#[test]
+fn resources_have_the_names_that_kubectl_knows() {
+    for (key, name) in [
+        ("/registry/minions/a", "nodes"),
+        ("/registry/controllers/ns/a", "replicationcontrollers"),
+        ("/registry/services/specs/ns/a", "services"),
+        ("/registry/services/endpoints/ns/a", "endpoints"),
+    ] {
+        assert_eq!(crate::kubernetes::name(key.as_bytes()).unwrap(), name);
+    }
 }
 
 #[test]

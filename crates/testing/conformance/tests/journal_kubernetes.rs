@@ -32,7 +32,7 @@ fn an_api_server_moves_from_kine_with_every_resource_version() {
         ]),
         &kine.dir.join("log"),
     );
-    let mut api = ApiServer::start(&kine.dir, &kine.endpoint());
+    let mut api = ApiServer::start_on_kine(&kine);
     let outdated = api.create_objects();
 
     // The API server's own controllers may still be writing, so we repeat until the list is of kine's final state.
@@ -42,7 +42,7 @@ fn an_api_server_moves_from_kine_with_every_resource_version() {
         if revision_of(harness, &kine) == revision {
             return Some((objects, revision));
         }
-        api = ApiServer::start(&kine.dir, &kine.endpoint());
+        api = ApiServer::start_on_kine(&kine);
         None
     });
     assert!(
@@ -60,7 +60,11 @@ fn an_api_server_moves_from_kine_with_every_resource_version() {
     let _servers = members
         .each_ref()
         .map(|member| member.start(harness, Program::Mainstay(""), &[]));
-    let api = ApiServer::start(&kine.dir, &members.each_ref().map(Member::endpoint).join(","));
+    let api = ApiServer::start_with(
+        &kine.dir,
+        &members.each_ref().map(Member::endpoint).join(","),
+        &[],
+    );
 
     let after = api.objects();
     assert_eq!(Vec::from_iter(after.keys()), Vec::from_iter(before.keys()));
@@ -82,7 +86,7 @@ fn an_api_server_moves_from_kine_with_every_resource_version() {
     assert!(stored.contains("\"lease\":"), "{stored}");
 }
 
-fn version(object: &Value) -> i64 {
+pub(crate) fn version(object: &Value) -> i64 {
     let text = object["metadata"]["resourceVersion"].as_str();
     text.and_then(|text| text.parse().ok())
         .expect("a resourceVersion")
@@ -122,8 +126,10 @@ pub(crate) struct ApiServer {
 }
 
 impl ApiServer {
-    fn start(dir: &Path, endpoints: &str) -> ApiServer {
-        ApiServer::start_with(dir, endpoints, &[])
+    fn start_on_kine(kine: &Member) -> ApiServer {
+        // With this feature, updates and deletions have no else branch, and kine 0.17 refuses them.
+        let flag = "--feature-gates=ConsistentGetFromCache=false";
+        ApiServer::start_with(&kine.dir, &kine.endpoint(), &[flag])
     }
 
     pub(crate) fn start_with(dir: &Path, endpoints: &str, flags: &[&str]) -> ApiServer {
@@ -150,9 +156,9 @@ impl ApiServer {
             "--service-account-key-file=key.pem",
             "--service-account-signing-key-file=key.pem",
             "--service-cluster-ip-range=10.0.0.0/24",
-            // These two would keep rewriting objects that describe the running process.
+            // These would keep rewriting objects that describe the running process.
             "--endpoint-reconciler-type=none",
-            "--feature-gates=APIServerIdentity=false",
+            "--feature-gates=APIServerIdentity=false,UnknownVersionInteroperabilityProxy=false",
         ]);
         let mut api = ApiServer {
             process: Process::start(&mut command, &dir.join(format!("apiserver-{port}.log"))),
@@ -249,6 +255,10 @@ impl ApiServer {
 
     pub(crate) fn get(&self, path: &str) -> Value {
         serde_json::from_slice(&self.curl(&[], path)).unwrap_or_default()
+    }
+
+    pub(crate) fn metrics(&self) -> String {
+        String::from_utf8(self.curl(&[], "/metrics")).expect("text")
     }
 
     pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> Value {

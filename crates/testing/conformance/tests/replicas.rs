@@ -24,7 +24,7 @@ fn rejoin(cluster: &mut Cluster<'_>, at: usize, flags: &[&str]) {
     cluster.spawn(at, &[default.as_slice(), flags].concat());
 }
 
-fn add_replica(cluster: &mut Cluster<'_>, program: Program) -> usize {
+pub(crate) fn add_replica(cluster: &mut Cluster<'_>, program: Program) -> usize {
     let at = join(cluster, program, &["--replica"]);
     cluster.wait(at);
     at

@@ -27,7 +27,8 @@ const (
 	stallMax = 2 * time.Minute
 )
 
-// An apiserverLoad sends only the requests that Kubernetes sends, since kine accepts no others.
+// An apiserverLoad sends only the requests that Kubernetes sends, since kine accepts no others. They are those of version
+// 1.38 with ConsistentGetFromCache off, because kine 0.17 refuses an update without an else branch.
 type apiserverLoad struct {
 	connections []*clientv3.Client
 	timeout     time.Duration
@@ -90,11 +91,9 @@ func apiserver(args []string) error {
 				return l.update(ctx, connection, &objects[next])
 			}
 		case "get":
-			request = func(ctx context.Context) error { return expectKeys(ctx, connection, 1, objects[0].key) }
+			request = func(ctx context.Context) error { return getObject(ctx, connection, objects[0].key) }
 		case "list":
-			request = func(ctx context.Context) error {
-				return expectKeys(ctx, connection, *keys, objectPrefix, clientv3.WithPrefix())
-			}
+			request = func(ctx context.Context) error { return listObjects(ctx, connection, *keys) }
 		default:
 			return fmt.Errorf("no work %q", *work)
 		}
@@ -166,10 +165,25 @@ func (l *apiserverLoad) update(ctx context.Context, connection *clientv3.Client,
 	return nil
 }
 
-func expectKeys(ctx context.Context, connection *clientv3.Client, count int, key string, options ...clientv3.OpOption) error {
-	response, err := connection.Get(ctx, key, options...)
-	if err == nil && len(response.Kvs) != count {
-		return fmt.Errorf("%d keys instead of %d", len(response.Kvs), count)
+func getObject(ctx context.Context, connection *clientv3.Client, key string) error {
+	response, err := connection.Get(ctx, key, clientv3.WithLimit(1))
+	if err == nil && len(response.Kvs) != 1 {
+		return fmt.Errorf("%s is missing", key)
+	}
+	return err
+}
+
+func listObjects(ctx context.Context, connection *clientv3.Client, count int) error {
+	stream, err := connection.GetStream(ctx, objectPrefix, clientv3.WithPrefix())
+	if err != nil {
+		return err
+	}
+	found := 0
+	for chunk := range stream {
+		found, err = found+len(chunk.GetKvs()), chunk.Err()
+	}
+	if err == nil && found != count {
+		return fmt.Errorf("%d keys instead of %d", found, count)
 	}
 	return err
 }
@@ -215,7 +229,8 @@ func (l *apiserverLoad) record(client int, latency time.Duration) {
 // watch records the time from sending each update to receiving its event.
 func (l *apiserverLoad) watch(connection *clientv3.Client) {
 	from := clientv3.WithRev(l.revision.Load() + 1)
-	for response := range connection.Watch(context.Background(), objectPrefix, clientv3.WithPrefix(), from) {
+	ctx := clientv3.WithRequireLeader(context.Background())
+	for response := range connection.Watch(ctx, objectPrefix, clientv3.WithPrefix(), clientv3.WithProgressNotify(), from) {
 		for _, event := range response.Events {
 			l.record(0, time.Since(time.Unix(0, int64(binary.BigEndian.Uint64(event.Kv.Value)))))
 		}

@@ -97,7 +97,7 @@ var scenarios = map[string]scenario{
 		one: func(b *bencher, ctx context.Context, c *clientv3.Client, n int64) error {
 			key := kubernetesKey(n)
 			_, err := c.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), "=", 0)).
-				Then(clientv3.OpPut(key, value256)).Else(clientv3.OpGet(key)).Commit()
+				Then(clientv3.OpPut(key, value256)).Commit()
 			return err
 		}},
 	"get-linearizable-256": {clients: 256, ops: 100000, prepare: fill("bench/", 10000),

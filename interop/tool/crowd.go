@@ -30,7 +30,7 @@ type keyEvent struct {
 
 // crowd opens many connections with many watches each, as Kubernetes' API servers do, and then writes. Each watch
 // must receive each of its events once and in order, with the previous value, and progress notifications that
-// overtake no event.
+// overtake no event. Kubernetes asks for previous values up to version 1.37.
 func crowd(args []string) error {
 	c := newCommon("crowd")
 	connections := c.flags.Int("connections", 2000, "connections")

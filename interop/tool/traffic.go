@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -17,14 +18,15 @@ import (
 )
 
 // The traffic of an API server with 300 nodes and 500 pods, in which one Deployment is created and one deleted every
-// second.
+// second. The requests have the forms that version 1.38 sends (docs/reference/kubernetes.md), but the rates were
+// measured with an earlier version.
 const (
-	trafficConnections  = 64
-	trafficWatches      = 56
-	trafficWriteRate    = 134
-	trafficReadRate     = 25
-	trafficProgressRate = 2
-	trafficObjects      = 300 // of each resource
+	trafficConnections   = 72
+	trafficWatches       = 62
+	trafficWriteRate     = 134
+	trafficReadRate      = 25
+	trafficObjects       = 300                    // of each resource
+	trafficProgressPause = 100 * time.Millisecond // between the progress requests of one cache
 )
 
 // The resources that change. Resource n uses connection n.
@@ -49,6 +51,7 @@ func traffic(args []string) error {
 	defer fail(nil)
 	prefix := func(n int) string { return fmt.Sprintf("/registry/resource-%d/", n) }
 	var clients []*clientv3.Client
+	caches := make([]*watchCache, trafficConnections)
 	for n := range trafficConnections {
 		client, err := clientv3.New(clientv3.Config{Endpoints: []string{*c.endpoint}, Logger: zap.NewNop(),
 			TLS: &tls.Config{InsecureSkipVerify: true}}) // --auto-tls signs its own certificate
@@ -62,11 +65,7 @@ func traffic(args []string) error {
 		}
 		// The API server doesn't watch events.
 		if n < trafficWatches && (n >= len(trafficResources) || trafficResources[n].name != "events") {
-			events := client.Watch(ctx, prefix(n), clientv3.WithPrefix(), clientv3.WithPrevKV(), clientv3.WithProgressNotify())
-			go func() {
-				for range events {
-				}
-			}()
+			caches[n] = startWatchCache(ctx, client, prefix(n))
 		}
 	}
 	lease, err := clients[0].Grant(ctx, 3600)
@@ -84,12 +83,14 @@ func traffic(args []string) error {
 	write := func() error {
 		n, key := pick()
 		var options []clientv3.OpOption
+		var onConflict []clientv3.Op // only needed without a cache
 		if trafficResources[n].name == "events" {
 			options = append(options, clientv3.WithLease(lease.ID))
+			onConflict = append(onConflict, clientv3.OpGet(key))
 		}
 		put, start := clientv3.OpPut(key, strings.Repeat("v", trafficResources[n].bytes), options...), time.Now()
 		_, err := clients[n].Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(key), ">", -1)).
-			Then(put).Else(clientv3.OpGet(key)).Commit()
+			Then(put).Else(onConflict...).Commit()
 		mutex.Lock()
 		defer mutex.Unlock()
 		latencies = append(latencies, time.Since(start))
@@ -97,15 +98,17 @@ func traffic(args []string) error {
 	}
 	read := func() error {
 		n, key := pick()
-		_, err := clients[n].Get(ctx, key)
+		if caches[n] != nil {
+			return caches[n].read(ctx)
+		}
+		_, err := clients[n].Get(ctx, key, clientv3.WithLimit(1))
 		return err
 	}
-	progress := func() error { return clients[1].RequestProgress(ctx) }
 
 	pids := strings.Split(*pidList, ",")
 	cpu, disk, end := cpuMicros(pids), diskBytes(pids), time.Now().Add(*span)
 	var group sync.WaitGroup
-	for rate, request := range map[float64]func() error{trafficWriteRate: write, trafficReadRate: read, trafficProgressRate: progress} {
+	for rate, request := range map[float64]func() error{trafficWriteRate: write, trafficReadRate: read} {
 		group.Go(func() {
 			for at := time.Now(); at.Before(end); at = at.Add(time.Duration(rand.ExpFloat64() / rate * 1e9)) {
 				time.Sleep(time.Until(at))
@@ -129,6 +132,44 @@ func traffic(args []string) error {
 		"cpu_us_per_write":     (cpuMicros(pids) - cpu) / writes,
 		"disk_bytes_per_write": (diskBytes(pids) - disk) / writes,
 	})
+}
+
+// A watchCache stands for the API server's cache of one resource, but only knows how far its watch has come.
+type watchCache struct {
+	client   *clientv3.Client
+	prefix   string
+	revision atomic.Int64
+	asking   sync.Mutex // held by the one read that sends progress requests for all
+}
+
+func startWatchCache(ctx context.Context, client *clientv3.Client, prefix string) *watchCache {
+	cache := &watchCache{client: client, prefix: prefix}
+	responses := client.Watch(clientv3.WithRequireLeader(ctx), prefix, clientv3.WithPrefix(), clientv3.WithProgressNotify())
+	go func() {
+		for response := range responses {
+			cache.revision.Store(response.Header.GetRevision())
+		}
+	}()
+	return cache
+}
+
+// read sends what a consistent get or list does. It fetches the store's revision by reading a key that doesn't exist, and
+// asks for progress notifications until the watch has reached that revision.
+func (c *watchCache) read(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, stallMax)
+	defer cancel()
+	response, err := c.client.Get(ctx, strings.TrimSuffix(c.prefix, "/"), clientv3.WithLimit(1))
+	if err != nil {
+		return err
+	}
+	c.asking.Lock()
+	defer c.asking.Unlock()
+	for err == nil && c.revision.Load() < response.Header.Revision {
+		// The client finds the watch's stream by the context's metadata.
+		err = c.client.RequestProgress(clientv3.WithRequireLeader(ctx))
+		time.Sleep(trafficProgressPause)
+	}
+	return err
 }
 
 // diskBytes returns how many bytes the processes have caused to be written to the disk.

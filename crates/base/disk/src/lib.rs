@@ -34,6 +34,7 @@
 
 #[cfg(feature = "mem")]
 pub mod mem;
+mod owner;
 mod real;
 mod user;
 
@@ -41,6 +42,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use owner::Owner;
 pub use real::{RealDisk, call_before_reads};
 pub use user::user_of;
 

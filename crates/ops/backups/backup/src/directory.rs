@@ -3,7 +3,7 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Mode, OFlags};
@@ -132,7 +132,8 @@ fn hand_over(new: &File, dir: &Path) -> io::Result<()> {
     let dir = fs::metadata(dir)?;
     let group_may_write = dir.mode() & 0o020 != 0;
     let is_shared = dir.uid() == 0 && dir.gid() != 0 && group_may_write;
-    fchown(new, Some(dir.uid()), is_shared.then(|| dir.gid()))?;
+    let gid = is_shared.then(|| dir.gid());
+    disk::Owner { uid: dir.uid(), gid }.give(new)?;
     if is_shared {
         let owner_bits = new.metadata()?.mode() & 0o700;
         let group_bits = owner_bits >> 3;

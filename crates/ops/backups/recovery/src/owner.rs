@@ -1,6 +1,6 @@
 //! Hands the files that a command makes as root to the member's user.
 
-use std::os::unix::fs::{MetadataExt, lchown};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use crate::error::Error;
@@ -10,8 +10,8 @@ pub(crate) fn copy_owner(from: &Path, to: &Path) -> Result<(), Error> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    from.metadata()
-        .and_then(|old| lchown(to, Some(old.uid()), Some(old.gid())))
+    disk::Owner::of(from)
+        .and_then(|owner| owner.give_path(to))
         .map_err(Error::at(to))
 }
 

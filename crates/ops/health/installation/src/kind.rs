@@ -2,11 +2,11 @@
 //! each case.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::words::quote;
+use crate::words::{quote, quote_path};
 
 /// The supervisor that starts and stops a member, such as systemd or the kubelet. This value contains none of the
 /// member's settings, so it is safe for the member to publish.
@@ -78,7 +78,7 @@ impl Kind {
             // Stopping RKE2's unit leaves its pods running.
             Kind::Systemd { unit } if unit == "rke2-server" => Step::Run("rke2-killall.sh".into()),
             Kind::StaticPod { manifest, parked } => {
-                Step::Run(format!("mv {} {}", path(manifest), path(parked)))
+                Step::Run(format!("mv {} {}", quote_path(manifest), quote_path(parked)))
             }
             Kind::Pod { name, .. } => Step::Do(format!("scale down the workload that runs the pod {name}")),
             Kind::Process { pid: Some(pid) } => Step::Run(format!("kill {pid}")),
@@ -90,7 +90,7 @@ impl Kind {
     pub fn start(&self) -> Step {
         match self {
             Kind::StaticPod { manifest, parked } => {
-                Step::Run(format!("mv {} {}", path(parked), path(manifest)))
+                Step::Run(format!("mv {} {}", quote_path(parked), quote_path(manifest)))
             }
             Kind::Pod { name, .. } => Step::Do(format!("scale up the workload that runs the pod {name}")),
             _ => self.control("start"),
@@ -142,7 +142,7 @@ impl Kind {
     pub fn settings(&self) -> Step {
         match self {
             Kind::Systemd { .. } => self.control("cat"),
-            Kind::StaticPod { manifest, .. } => Step::Run(format!("cat {}", path(manifest))),
+            Kind::StaticPod { manifest, .. } => Step::Run(format!("cat {}", quote_path(manifest))),
             Kind::Pod { name, namespace } => kubectl("get pod", name, namespace.as_deref(), " -o yaml"),
             Kind::Container { .. } => self.control("inspect"),
             Kind::Process { .. } => Step::Do("look at the member's flags and ETCD_ variables".into()),
@@ -161,7 +161,7 @@ impl Kind {
                     quote(unit)
                 )
             }
-            Kind::StaticPod { manifest, .. } => format!("set --{flag}={value} in {}", path(manifest)),
+            Kind::StaticPod { manifest, .. } => format!("set --{flag}={value} in {}", quote_path(manifest)),
             Kind::Pod { name, .. } => format!("set {assignment} in the template of the pod {name}"),
             Kind::Container { .. } => format!("create the container again with {assignment}"),
             Kind::Process { .. } => format!("set --{flag}={value} or {assignment} for the member"),
@@ -182,10 +182,6 @@ impl Kind {
 /// The environment variable of a flag.
 pub(crate) fn variable(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
-}
-
-pub(crate) fn path(path: &Path) -> String {
-    quote(&path.to_string_lossy())
 }
 
 fn engine(is_podman: bool) -> &'static str {

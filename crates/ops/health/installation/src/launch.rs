@@ -10,9 +10,9 @@ use types::Lookup;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use crate::error::Error;
-use crate::kind::{self, Kind, Step, variable};
+use crate::kind::{Kind, Step, variable};
 use crate::machine::{Machine, identify};
-use crate::words::{self, Env, quote};
+use crate::words::{self, Env, quote, quote_path};
 
 /// The member on this machine.
 #[derive(Clone, Debug)]
@@ -322,7 +322,7 @@ impl Installation {
             // in place and the kubelet restarts it by itself.
             (Kind::StaticPod { manifest, .. }, _) => Step::Run(format!(
                 "test -e {} || {}",
-                kind::path(manifest),
+                quote_path(manifest),
                 self.kind.start()
             )),
             _ => self.kind.start(),
@@ -344,7 +344,7 @@ impl Installation {
     /// leading dashes.
     pub fn set(&self, flag: &str, value: &str) -> Step {
         let append =
-            |line: String, file: &Path| format!("printf '\\n%s\\n' {} >> {}", quote(&line), kind::path(file));
+            |line: String, file: &Path| format!("printf '\\n%s\\n' {} >> {}", quote(&line), quote_path(file));
         let is_plain = quote(value) == value;
         // JSON is YAML too, but a line after its closing brace would be ignored.
         let is_json = |file| fs::read_to_string(file).is_ok_and(|text| text.trim_end().ends_with('}'));
@@ -356,7 +356,7 @@ impl Installation {
             // duplicate key.
             (_, Some(file)) if is_plain && !is_json(file) => Step::Run(format!(
                 "sed -i '/^{flag}:/d' {} && {}",
-                kind::path(file),
+                quote_path(file),
                 append(format!("{flag}: {value}"), file)
             )),
             (_, Some(file)) => Step::Do(format!("set {flag} to {value} in {}", file.display())),
@@ -368,7 +368,7 @@ impl Installation {
             {
                 Step::Run(format!(
                     r"sed -i -e '/- --{flag}=/d' -e 's|^\( *- \)--data-dir=.*|&\n\1--{flag}={value}|' {}",
-                    kind::path(file)
+                    quote_path(file)
                 ))
             }
             _ if self.launch.has_flag(flag) => {
@@ -383,7 +383,7 @@ impl Installation {
     fn relaunch(&self, words: &str) -> String {
         let mut parts = Vec::new();
         if let View::Process { .. } = self.launch.view {
-            parts.push(format!("cd {} &&", kind::path(&self.launch.dir)));
+            parts.push(format!("cd {} &&", quote_path(&self.launch.dir)));
             let is_setting = |name: &str| {
                 name.starts_with("ETCD_")
                     && words::is_name(name)

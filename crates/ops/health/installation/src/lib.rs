@@ -27,4 +27,4 @@ pub use error::Error;
 pub use kind::{Kind, Step};
 pub use launch::{Installation, Owner};
 pub use search::{ROOT_VARIABLE, Search, find};
-pub use words::quote;
+pub use words::{quote, quote_path};

@@ -1,5 +1,7 @@
 //! Splits, expands and quotes command lines, using the syntax that systemd and shells have in common.
 
+use std::path::Path;
+
 /// Environment variables, in the order in which they were set.
 pub(crate) type Env = Vec<(String, String)>;
 
@@ -11,6 +13,11 @@ pub(crate) fn get<'a>(env: &'a [(String, String)], name: &str) -> Option<&'a str
 pub(crate) fn set(env: &mut Env, name: &str, value: &str) {
     env.retain(|(key, _)| key != name);
     env.push((name.to_owned(), value.to_owned()));
+}
+
+/// Like [`quote`], for a path.
+pub fn quote_path(path: &Path) -> String {
+    quote(&path.to_string_lossy())
 }
 
 /// Quotes a word for a shell, unless it is safe as it is.

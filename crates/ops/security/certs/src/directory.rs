@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rcgen::KeyPair;
 
 use crate::error::Error;
-use crate::files::{self, PRIVATE, PUBLIC};
+use crate::files::{self, Content};
 use crate::request::{Kind, Request};
 use crate::x509::{self, Certificate, DAY_SECONDS};
 
@@ -139,7 +139,11 @@ impl Directory {
         let key_file = self.authority_file().with_extension("key");
         if files::read(&key_file)?.is_none() && !self.has_certificates()? {
             files::create_directory(&self.path)?;
-            files::create(&key_file, &x509::generate_key()?.serialize_pem(), PRIVATE)?;
+            files::create(
+                &key_file,
+                &x509::generate_key()?.serialize_pem(),
+                Content::AuthorityKey,
+            )?;
         }
         self.add(requests, days)
     }
@@ -189,12 +193,16 @@ impl Directory {
                 Some(own_key) => own_key,
                 None => {
                     let own_key = x509::generate_key()?;
-                    files::create(&file.with_extension("key"), &own_key.serialize_pem(), PRIVATE)?;
+                    files::create(
+                        &file.with_extension("key"),
+                        &own_key.serialize_pem(),
+                        Content::Key,
+                    )?;
                     own_key
                 }
             };
             let pem = x509::sign(&key, request, own_key.public_key_raw(), self.now, days)?;
-            files::create(&file, &pem, PUBLIC)?;
+            files::create(&file, &pem, Content::Certificate)?;
         }
         self.finish(&key, &authority, &changes)
     }
@@ -440,7 +448,7 @@ fn check_same(request: &Request, cert: &Certificate) -> Result<(), Error> {
 /// Writes the CA's certificate to a file, in place of its earlier version. Other CAs in the file stay as they are.
 fn update_bundle(file: &Path, key: &KeyPair, pem: &str) -> Result<(), Error> {
     let Some(old) = files::read(file)? else {
-        return files::create(file, pem, PUBLIC);
+        return files::create(file, pem, Content::Certificate);
     };
     let update = |block: &str| match Certificate::parse(block) {
         Some(cert) if cert.public_key == key.public_key_raw() => {

@@ -2,9 +2,10 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
+use disk::Owner;
 use tempfile::NamedTempFile;
 
 use crate::error::Error;
@@ -12,8 +13,16 @@ use crate::error::Error;
 /// The size limit of a PEM file, which is the same as a member's.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-pub(crate) const PRIVATE: u32 = 0o600;
-pub(crate) const PUBLIC: u32 = 0o644;
+/// What a new file holds, which decides who may read it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Everyone may read it.
+    Certificate,
+    /// Only the directory's owner may read it.
+    Key,
+    /// Only its creator may read it. Otherwise, whoever took over a member could issue certificates.
+    AuthorityKey,
+}
 
 /// Adds a path to an I/O error.
 pub(crate) fn at(path: &Path) -> impl FnOnce(io::Error) -> Error {
@@ -38,15 +47,23 @@ pub(crate) fn create_directory(path: &Path) -> Result<(), Error> {
     }
     create_directory(parent(path))?;
     fs::create_dir_all(path).map_err(at(path))?;
-    inherit_owner(path);
+    let _ = inherited_owner(path).and_then(|owner| owner.give_path(path));
     sync_parent(path).map_err(at(path))
 }
 
 /// Writes a new file. Fails rather than overwrite an existing one.
-pub(crate) fn create(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
+pub(crate) fn create(path: &Path, text: &str, content: Content) -> Result<(), Error> {
+    let mode = if content == Content::Certificate {
+        0o644
+    } else {
+        0o600
+    };
     let write = || {
-        stage(path, text, mode)?.persist_noclobber(path)?;
-        inherit_owner(path);
+        let file = stage(path, text, mode)?;
+        if content != Content::AuthorityKey {
+            let _ = inherited_owner(path)?.give(file.as_file());
+        }
+        file.persist_noclobber(path)?;
         sync_parent(path)
     };
     write().map_err(at(path))
@@ -60,7 +77,7 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), Error> {
         let old = fs::metadata(&target)?;
         let file = stage(&target, text, old.mode() & 0o777)?;
         // Only root may give a file away. That doesn't matter if everyone can read it.
-        if let Err(error) = fchown(file.as_file(), Some(old.uid()), Some(old.gid()))
+        if let Err(error) = Owner::of(&target)?.give(file.as_file())
             && old.mode() & 0o004 == 0
         {
             return Err(error);
@@ -71,10 +88,13 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), Error> {
     write().map_err(at(path))
 }
 
-/// Gives a new file or folder the owner of its parent, so that a member can read what root has created. We ignore errors,
-/// because only root may change an owner.
-fn inherit_owner(path: &Path) {
-    let _ = fs::metadata(parent(path)).and_then(|dir| lchown(path, Some(dir.uid()), None));
+/// A new file or folder goes to the user who owns its parent, so that a member can read what root has created. Callers
+/// ignore a failure to give it away, because only root may do that.
+fn inherited_owner(path: &Path) -> io::Result<Owner> {
+    Ok(Owner {
+        gid: None,
+        ..Owner::of(parent(path))?
+    })
 }
 
 fn stage(path: &Path, text: &str, mode: u32) -> io::Result<NamedTempFile> {
@@ -92,20 +112,4 @@ fn sync_parent(path: &Path) -> io::Result<()> {
 
 fn parent(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    #[ignore = "needs root"]
-    fn root_leaves_keys_to_the_owner_of_the_directory() {
-        let root = tempfile::tempdir().unwrap();
-        lchown(root.path(), Some(990), None).unwrap();
-        let key = root.path().join("certs/m1/peer.key");
-        create_directory(parent(&key)).unwrap();
-        create(&key, "", PRIVATE).unwrap();
-        assert_eq!(key.metadata().unwrap().uid(), 990);
-    }
 }

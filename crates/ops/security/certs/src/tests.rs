@@ -305,3 +305,16 @@ fn lost_certificates_are_issued_again_for_the_same_keys() {
         assert!(is_trusted(dir.path(), pair, "m1/ca.crt", Use::Client, 2));
     }
 }
+
+#[test]
+#[ignore = "needs root"]
+fn root_leaves_all_but_the_ca_key_to_the_owner_of_the_directory() {
+    let root = tempfile::tempdir().unwrap();
+    std::os::unix::fs::chown(root.path(), Some(990), None).unwrap();
+    let directory = on_day(&root.path().join("certs"), 0);
+    let entries = directory
+        .create(&[Request::member("m1", &[]).unwrap()], 30)
+        .unwrap();
+    let owners = entries.iter().map(|entry| entry.key.metadata().unwrap().uid());
+    assert_eq!(Vec::from_iter(owners), [0, 990]);
+}

@@ -4,7 +4,7 @@
 //! already set. Our endpoints always override the ones set in the shell, which may belong to another cluster. Our
 //! credentials are only defaults, so a certificate or password that the operator has exported takes precedence.
 
-use installation::quote;
+use installation::{quote, quote_path};
 use serde_json::Value;
 
 use crate::context::Context;
@@ -41,7 +41,7 @@ impl Ctl {
             let files = config.join.tls(&config.client_tls, &config.peer_tls);
             let default = |name: &str, path: &str| {
                 let path = std::path::absolute(path).ok().filter(|_| is_root)?;
-                Some(format!("{name}=${{{name}:-{}}} ", quote(&path.to_string_lossy())))
+                Some(format!("{name}=${{{name}:-{}}} ", quote_path(&path)))
             };
             credentials += &default("ETCDCTL_CACERT", &files.trusted_ca_file).unwrap_or_default();
             if config.client_auto_tls && config.client_tls.is_empty() {

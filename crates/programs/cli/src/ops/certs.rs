@@ -1,13 +1,13 @@
 //! `mainstay certs`: its command line and its output. The `certs` crate does the work.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use certs::{
     Change, Directory, Entry, Kind, MEMBER_COMMON_NAME, Problem, Renewal, Request, parse_named_hosts,
 };
 use clap::builder::styling::{AnsiColor, Styles};
 use clap::{Arg, ArgAction, ArgGroup, ArgMatches, Command, value_parser};
-use installation::quote;
+use installation::quote_path;
 use serde_json::{Value, json};
 
 use crate::{EXIT_ERROR, Failure, table};
@@ -269,7 +269,6 @@ fn print_settings(entries: &[Entry]) {
         }
         say!("  ETCD_PEER_CERT_ALLOWED_CN={MEMBER_COMMON_NAME}");
     }
-    let shown = |path: &Path| quote(&path.to_string_lossy());
     let clients = entries
         .iter()
         .filter(|entry| matches!(entry.kind, Kind::Client | Kind::AnonymousClient));
@@ -277,10 +276,10 @@ fn print_settings(entries: &[Entry]) {
         say!("\nTo connect as the client {}:\n", entry.name);
         say!(
             "  export ETCDCTL_CACERT={}",
-            shown(&entry.certificate.with_file_name("ca.crt"))
+            quote_path(&entry.certificate.with_file_name("ca.crt"))
         );
-        say!("  export ETCDCTL_CERT={}", shown(&entry.certificate));
-        say!("  export ETCDCTL_KEY={}", shown(&entry.key));
+        say!("  export ETCDCTL_CERT={}", quote_path(&entry.certificate));
+        say!("  export ETCDCTL_KEY={}", quote_path(&entry.key));
     }
     if let Some(authority) = entries.first().filter(|entry| entry.change == Change::Created) {
         say!(

@@ -8,7 +8,6 @@ mod migrate;
 pub(crate) mod restore;
 
 use std::io::ErrorKind;
-use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -331,9 +330,8 @@ fn defrag_dir(parsed: &Parsed, dir: &Path) -> Result<(), Failure> {
     let copy = snap_dir.join(format!("db.tmp.{}", std::process::id()));
     let outcome = copy_to(&disk, &db, &copy).and_then(|after| {
         // The member couldn't open a file that belongs to root. Other users may not give a file away.
-        let old = path.metadata()?;
-        std::fs::set_permissions(&copy, old.permissions())?;
-        if let Err(error) = lchown(&copy, Some(old.uid()), Some(old.gid()))
+        std::fs::set_permissions(&copy, path.metadata()?.permissions())?;
+        if let Err(error) = disk::Owner::of(&path)?.give_path(&copy)
             && error.kind() != ErrorKind::PermissionDenied
         {
             return Err(error.into());

@@ -66,7 +66,7 @@ impl Recovery<'_> {
         for kept in
             aside::list(&self.dirs.disk, &self.dirs.data, self.dirs.wal.as_deref()).unwrap_or_default()
         {
-            let path = installation::quote(&kept.path.to_string_lossy());
+            let path = installation::quote_path(&kept.path);
             self.show(
                 "Here",
                 format!("Earlier data has been set aside. To look at it, run: mainstay utl inspect {path}"),

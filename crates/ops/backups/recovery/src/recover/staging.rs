@@ -1,7 +1,6 @@
 //! Writes and checks the new member's files in staging directories, and then commits the swap with the old files. Up to
 //! that point, the old files are only read.
 
-use std::os::unix::fs::lchown;
 use std::path::Path;
 use std::thread;
 use std::time::Duration;
@@ -65,7 +64,11 @@ impl Recovery<'_> {
         }
         match self.installation.owner {
             Some(owner) if rustix::process::geteuid().is_root() => {
-                lchown(data, Some(owner.uid), Some(owner.gid)).map_err(Error::at(data))
+                let owner = disk::Owner {
+                    uid: owner.uid,
+                    gid: Some(owner.gid),
+                };
+                owner.give_path(data).map_err(Error::at(data))
             }
             _ => copy_owner(&parent, data),
         }

@@ -7,9 +7,10 @@
 //! /jobs/           keys=50000 warn
 //! ```
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::Hasher;
 
 use mvcc::Size;
+use siphasher::sip::SipHasher13;
 use smallvec::SmallVec;
 
 /// The maximum of a rule that doesn't limit the keys, or the bytes.
@@ -46,15 +47,30 @@ pub(crate) struct Rule {
     parent: Option<usize>,
 }
 
-/// What a rule says, regardless of how and where it is written. Members of different versions compare its hash, so keep
-/// the fields in this order.
-#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// What a rule says, regardless of how and where it is written.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Meaning<'a> {
     head: &'a [u8],
     tail: Option<&'a [u8]>,
     keys_max: u64,
     bytes_max: u64,
     only_warns: bool,
+}
+
+impl Meaning<'_> {
+    /// Members of different versions compare the hash, so these bytes must not change.
+    fn write_to(&self, hasher: &mut SipHasher13) {
+        hasher.write(&(self.head.len() as u64).to_le_bytes());
+        hasher.write(self.head);
+        hasher.write(&u64::from(self.tail.is_some()).to_le_bytes());
+        if let Some(tail) = self.tail {
+            hasher.write(&(tail.len() as u64).to_le_bytes());
+            hasher.write(tail);
+        }
+        hasher.write(&self.keys_max.to_le_bytes());
+        hasher.write(&self.bytes_max.to_le_bytes());
+        hasher.write(&[u8::from(self.only_warns)]);
+    }
 }
 
 impl Rules {
@@ -74,9 +90,9 @@ impl Rules {
 
     /// Describes the limits so that members can compare them. Comments, units and the order of lines don't matter.
     pub fn summary(&self) -> String {
-        let mut hasher = DefaultHasher::new();
+        let mut hasher = SipHasher13::new();
         for rule in &self.sorted {
-            rule.meaning().hash(&mut hasher);
+            rule.meaning().write_to(&mut hasher);
         }
         match self.sorted.len() {
             0 => "none".to_owned(),

@@ -54,8 +54,15 @@ fn limits_follow_their_file_and_outlast_a_bad_one() {
     cluster.start_all();
     assert!(!is_refused(&cluster, 0, "/a/1") && !is_refused(&cluster, 0, "/a/2"));
     wait_for_output(&cluster, "status", "/a/ 200%, would refuse 127.0.0.1");
+    // The member can't save its copy at first, and has to try again.
+    let copy = cluster.members[0].data().join("member/limits");
+    let has_copy = |text: &str| (fs::read_to_string(&copy).ok()? == text).then_some(());
+    eventually("the first copy", || has_copy("/a/ keys=1 warn"));
+    fs::create_dir(copy.with_extension("tmp")).expect("created");
     write("/a/ keys=2");
     wait_for_output(&cluster, "top limits", "/a/ enforce 100% 2 2");
+    fs::remove_dir(copy.with_extension("tmp")).expect("removed");
+    eventually("the second copy", || has_copy("/a/ keys=2"));
     assert!(is_refused(&cluster, 0, "/a/3"));
 
     write("/a/ keys=100\n/b/");

@@ -33,6 +33,8 @@ pub(crate) struct LimitsFile {
     last: Option<Result<Vec<u8>, String>>,
     /// The content that we have last accepted or rejected.
     judged: Option<Result<Vec<u8>, String>>,
+    /// The content that is in force, until we have managed to save a copy of it.
+    unsaved: Option<Vec<u8>>,
     report_at: Instant,
     log_at: Instant,
 }
@@ -81,6 +83,13 @@ impl LimitsFile {
                 self.report_at = now;
             }
         }
+        if let Some(content) = &self.unsaved {
+            let saved = replace(disk, &copy_path(config), content);
+            shared.chores.report("keep a copy of --limits-file", &saved, log);
+            if saved.is_ok() {
+                self.unsaved = None;
+            }
+        }
         if now >= self.report_at {
             let (rows, measured) = shared.limits.report(&views.load(), now);
             report.rows = rows.into();
@@ -90,20 +99,22 @@ impl LimitsFile {
         shared.limits_report.store(Arc::new(report));
     }
 
-    /// Puts the content in `self.judged` in force and keeps a copy of it, if it is valid.
-    fn adopt(&self, disk: &dyn Disk, config: &Config, shared: &Shared, log: &dyn Log) -> Result<(), String> {
+    /// Puts the content in `self.judged` in force if it is valid, and notes whether it has to be saved.
+    fn adopt(
+        &mut self,
+        disk: &dyn Disk,
+        config: &Config,
+        shared: &Shared,
+        log: &dyn Log,
+    ) -> Result<(), String> {
         let found = self.judged.as_ref().expect("the file has been read");
         let rules = parse(found)?;
         if rules.summary() != shared.limits.rules().summary() {
             log.log(LogLine::info("the limits have changed").with("limits", rules.summary()));
             shared.limits.set_rules(rules);
         }
-        let path = copy_path(config);
-        if let Ok(content) = found
-            && read(disk, &path) != *found
-            && let Err(error) = replace(disk, &path, content)
-        {
-            log.log(LogLine::warn("failed to keep a copy of --limits-file").with("error", error.to_string()));
+        if self.unsaved.is_some() || read(disk, &copy_path(config)) != *found {
+            self.unsaved = found.clone().ok();
         }
         Ok(())
     }

@@ -451,10 +451,70 @@ fn the_installed_member_is_found_without_arguments() {
             .expect("it runs");
         String::from_utf8_lossy(&output.stdout).contains("installed")
     };
-    // Another test may have a server at the default endpoint for a while, and that comes first.
-    eventually("get finds the member", || reaches_member(&[]).then_some(()));
+    assert!(reaches_member(&[]));
     assert!(!reaches_member(&["ctl"]));
     assert!(!reaches_member(&["--endpoints=127.0.0.1:1"]));
+}
+
+#[test]
+#[ignore = "needs a network namespace"]
+fn commands_use_the_installed_member_whoever_has_the_default_port() {
+    if !crate::srv::is_inside("doctor::commands_use_the_installed_member_whoever_has_the_default_port") {
+        return;
+    }
+    let harness = Harness::find();
+    let remote = Member::new("default-remote");
+    let _remote = remote.start(&harness, OURS, &[]);
+    remote.ctl(&harness, &["put", "where", "remote"]);
+    let tunnel = TcpListener::bind("127.0.0.1:2379").expect("the port");
+    forward(tunnel, vec![remote.client_port()]);
+
+    for scheme in ["http", "https"] {
+        let member = Member::new(&format!("default-{scheme}"));
+        let keys = Keys::new(&member.dir);
+        keys.pair("own", &keys.authority("ca"), "");
+        let url = member.endpoint().replace("http", scheme);
+        let mut flags = listeners(&member)
+            .map(|flag| flag.replace(&member.endpoint(), &url))
+            .to_vec();
+        if scheme == "https" {
+            flags.extend(keys.server("", "ca", "own"));
+        }
+        let units = member.dir.join("etc/systemd/system");
+        fs::create_dir_all(&units).expect("created");
+        let unit = format!("[Service]\nExecStart=/usr/bin/etcd {}\n", flags.join(" "));
+        // The paths in a unit are relative to `MAINSTAY_ROOT`.
+        let unit = unit.replace(&*member.dir.to_string_lossy(), "");
+        fs::write(units.join("etcd.service"), unit).expect("written");
+        let server = member.spawn(&harness, OURS, &Vec::from_iter(flags.iter().map(String::as_str)));
+        eventually("the member is ready", || {
+            server
+                .log()
+                .contains("ready to serve client requests")
+                .then_some(())
+        });
+        let expect = |line: &str, wanted: &str| {
+            let output = Command::new(&harness.mainstay)
+                .args(line.split(' '))
+                .env("MAINSTAY_ROOT", &member.dir)
+                .output()
+                .expect("it runs");
+            let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
+            assert!(text.contains(wanted), "{scheme}, {line}: {text}");
+        };
+        expect("put where installed", "OK");
+        expect("del where", "1");
+        expect("history where", "deleted");
+        expect("undo where --yes", "1 created");
+        expect("get where", "installed");
+        expect("status -w json", &url);
+        server.stop(Stop::Kill);
+        expect(
+            "del where --command-timeout=1s",
+            &member.client_port().to_string(),
+        );
+        expect("ctl get where", "remote");
+    }
 }
 
 /// Passes each connection to the next of these ports that accepts it, like a published port or a load balancer.

@@ -23,11 +23,11 @@ const INSIDE: &str = "MAINSTAY_TEST_OWN_NETWORK";
 
 /// Returns `true` if this process is already in the test's private network namespace. Otherwise, it reruns the test
 /// `name` in a new namespace and returns `false`.
-fn is_inside(name: &str) -> bool {
+pub(crate) fn is_inside(name: &str) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
     }
-    let settings = format!("mainstay-srv-{}.conf", std::process::id());
+    let settings = format!("mainstay-{name}-{}.conf", std::process::id());
     let settings = std::env::temp_dir().join(settings);
     std::fs::write(&settings, "nameserver 127.0.0.1\noptions timeout:2\n").expect("the settings are written");
     let script = "ip link set lo up && mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";

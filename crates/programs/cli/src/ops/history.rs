@@ -72,7 +72,6 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
         usize::try_from(parsed.int("limit")).map_err(|_| Failure::bad_args("--limit can't be negative"))?;
     let limit = if limit == 0 { ROWS_MAX } else { limit.min(ROWS_MAX) };
     let query = query_of(parsed, key, limit)?;
-    let context = &super::doctor::installed::daily_connection(context).0;
     let Found {
         mut rows, mut notes, ..
     } = find(context, runtime, &query)?;
@@ -107,6 +106,11 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Whether a valid time is like `2026-12-18T09:30:00.250Z`. The dot in a period such as `1.5h` doesn't count.
+fn has_fraction_of_second(time: &str) -> bool {
+    time.contains(':') && time.contains('.')
+}
+
 fn query_of(parsed: &Parsed, key: &str, limit: usize) -> Result<Query, Failure> {
     let (start, end) = key_range(parsed, key)?;
     let time = |flag| {
@@ -120,8 +124,8 @@ fn query_of(parsed: &Parsed, key: &str, limit: usize) -> Result<Query, Failure> 
         key: start.into(),
         range_end: end.into(),
         since: time("since")?,
-        // Periods consist of whole seconds, so a fraction makes that second count.
-        until: time("until")?.map(|until| until + i64::from(parsed.text("until").contains('.'))),
+        // A query has whole seconds, so a time within a second includes all of it.
+        until: time("until")?.map(|until| until + i64::from(has_fraction_of_second(parsed.text("until")))),
         only_deletions: parsed.is("deleted"),
         // One more shows whether the list is complete.
         limit: limit as u64 + 1,
@@ -486,4 +490,13 @@ pub(super) fn origin_to_json(row: &Row) -> Map<String, serde_json::Value> {
         "cause": origin.cause,
     });
     rest.as_object().cloned().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_period_has_no_fraction_of_a_second() {
+        let times = ["2026-12-18T09:30:00.250Z", "2026-12-18T09:30:00Z", "1.5h"];
+        assert_eq!(times.map(super::has_fraction_of_second), [true, false, false]);
+    }
 }

@@ -30,7 +30,7 @@ pub(crate) const UNDO: Command = command(
     text_flag("namespace", "Restore this deleted Kubernetes namespace").short('n'),
     switch(
         "overwrite",
-        "Also put back values that have changed since. Implied by a time or a revision, except with --namespace",
+        "Also replace existing values with those from before the last deletion. Implied by a time or a revision, except with --namespace",
     ),
     switch(
         "deleted-only",
@@ -56,7 +56,6 @@ pub(crate) fn run(context: &Context, runtime: &Runtime) -> Result<(), Failure> {
     };
     let moment = moment::parse(parsed)?;
     let keys = selected_keys(context)?;
-    let context = &super::doctor::installed::daily_connection(context).0;
     let client = runtime.block_on(context.connect())?;
     let pinned = context.pinned_to(&client);
     let endpoint = client.endpoint().to_owned();

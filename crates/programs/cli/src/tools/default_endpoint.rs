@@ -1,5 +1,6 @@
-//! Chooses where a command of `mainstay` connects if the user has named no cluster: to the default endpoint, or else to
-//! the member that is installed on this machine.
+//! Chooses where a command of `mainstay` connects if the user has named no cluster: to the member that is installed on
+//! this machine, and to the default endpoint only if there is none. Neither stands in for the other when it is down,
+//! because they may be different clusters.
 
 use client::{Client, Config};
 
@@ -10,7 +11,9 @@ use crate::ops::doctor::installed;
 ///
 /// A member may have several URLs, and we pick one, because `snapshot save` refuses more and `defrag` would repeat itself.
 pub(super) async fn choose(context: Context) -> Context {
-    if !context.is_native() || finds_its_own_endpoints(&context) {
+    // Under etcd's names, etcd's commands keep etcd's default.
+    let is_ours = context.is_native() || matches!(context.parsed.command.path, ["history" | "undo"]);
+    if !is_ours || finds_its_own_endpoints(&context) {
         return context;
     }
     let (at_member, Some(member)) = installed::daily_connection(&context) else {
@@ -21,15 +24,8 @@ pub(super) async fn choose(context: Context) -> Context {
         return context;
     };
     let default_url = urls.iter().find(|url| is_default_address(url));
-    // Ignore an installed member without TLS if the default endpoint reaches it anyway, or if the user has asked for TLS.
-    let asks_for_tls = installed::has_tls_flags(&context) || !context.security.insecure_transport;
-    if first.starts_with("http://") && (default_url.is_some() || asks_for_tls) {
-        return context;
-    }
-    // Whatever answers at the default endpoint comes first, such as `mainstay dev` or an SSH tunnel. We skip this attempt
-    // if that member has the port, because it would log a failed TLS handshake for every command.
-    let member_has_default_port = default_url.is_some() && member.pid.is_some();
-    if !member_has_default_port && connects(&context).await {
+    if first.starts_with("http://") && default_url.is_some() {
+        // The default endpoint is this member.
         return context;
     }
     if default_url.is_none() {
@@ -56,7 +52,7 @@ fn finds_its_own_endpoints(context: &Context) -> bool {
     match context.parsed.command.path {
         ["backup", "now"] => !context.parsed.given("backup-target"),
         ["backup" | "journal" | "migrate", _] => true,
-        ["status" | "doctor" | "history" | "undo"] => true,
+        ["status" | "doctor"] => true,
         ["recover" | "rejoin" | "repair" | "unfence"] => true,
         _ => false,
     }

@@ -47,14 +47,22 @@ pub(crate) fn connection(context: &Context) -> (Context, Option<Installation>) {
     }
 }
 
-/// Like [`connection`], for the commands of daily work. They should reach the same cluster as `get` does wherever that
-/// works, so they ignore servers that were started by hand, and say nothing if they find no installation.
+/// Like [`connection`], for `get`, `status`, `undo` and the other commands of daily work. They ignore servers that were
+/// started by hand, and say nothing if they find no installation. A user who asks for TLS can't mean a member without it.
 pub(crate) fn daily_connection(context: &Context) -> (Context, Option<Installation>) {
     let was_started_by_hand =
         |member: &Installation| matches!(member.kind, installation::Kind::Process { pid: Some(_) });
+    let asks_for_tls = has_tls_flags(context) || !context.security.insecure_transport;
+    let has_tls = |config: &Config| {
+        config
+            .advertise_client_urls
+            .first()
+            .is_some_and(|url| url.scheme().is_tls())
+    };
     if !has_endpoints(context)
         && let Ok(member) = find_quietly()
         && !was_started_by_hand(&member)
+        && (!asks_for_tls || has_tls(&member.config))
     {
         return (reaching(context, &member.config), Some(member));
     }

@@ -21,6 +21,7 @@ cluster is gone. Secrets are masked, as in the console.",
     (
         "undo",
         "  etcdctl undo app/config                     # brings back this one deleted key
+  etcdctl undo app/db --before-change=app/db  # undoes the last change to this key
   etcdctl undo app/ --prefix                  # undoes the last deletion under app/
   etcdctl undo app/ --prefix --at=\"10m ago\"   # also puts back overwritten values
   etcdctl undo --namespace=shop               # restores a deleted Kubernetes namespace

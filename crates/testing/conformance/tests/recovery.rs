@@ -212,7 +212,8 @@ fn lose_two(program: Program) {
     refuses(&cluster, 0, "", HAS_LEADER);
     kill(&mut cluster, &[1, 2]);
 
-    assert!(recover(&cluster, 0, "", READY).contains("restart kube-apiserver"));
+    let advice = recover(&cluster, 0, "", READY);
+    assert!(advice.contains("restart kube-apiserver") && advice.contains("jump ahead"));
     refuses(&cluster, 0, "", "the only voter");
     start(&mut cluster, 0);
     let new = all_keys(&cluster, 0);

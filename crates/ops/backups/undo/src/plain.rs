@@ -45,6 +45,13 @@ pub(crate) fn plan(reader: &mut Reader<'_>, revision: Option<i64>) -> Result<Und
     let present = by_key(reader.present(options.keys.now())?);
     let known: BTreeSet<&Bytes> = past.iter().map(|kv| &kv.key).chain(present.keys()).collect();
     plan.notes.extend(advise_on_earlier(&deletions, &known));
+    if let Selection::Key(key) = &options.keys
+        && deleted.is_some()
+        && let Some(kv) = present.get(key.as_bytes())
+        && kv.version > 1
+    {
+        plan.notes.push(format!("This goes back to before the key's last deletion. To undo only its last change, add --before={}.", kv.mod_revision));
+    }
     let past = kubernetes::revive(reader, &mut plan, past, &present)?;
     reader.add_steps(&mut plan, past, present, overwrites)?;
     Ok(Undo {

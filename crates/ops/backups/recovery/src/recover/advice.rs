@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use bbolt::Db;
+use installation::quote_path;
 use mvcc::{Store, StoreOptions};
 use types::{ClusterId, MemberId, Revision};
 
@@ -465,6 +466,7 @@ impl Recovery<'_> {
         }
         let always = [
             "  3. Check the result:                           mainstay doctor",
+            "Revisions: they jump ahead by a billion or more, so that none that a client has seen is used again for other data.",
             "Clients: watches end with \"compacted\", and must read again. Restart clients that hold a lock or a lease.",
         ];
         steps.extend(always.iter().chain(advice).map(ToString::to_string));
@@ -597,8 +599,4 @@ fn files_with_doubts(dirs: &crate::exchange::Directories) -> String {
     let present = files.iter().filter(|file| file.exists());
     let names: Vec<String> = present.map(|file| file.display().to_string()).collect();
     names.join(" and the file ")
-}
-
-fn quote_path(path: &std::path::Path) -> String {
-    installation::quote(&path.to_string_lossy())
 }

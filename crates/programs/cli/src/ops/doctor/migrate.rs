@@ -335,4 +335,10 @@ fn print(context: &Context, cluster: &Cluster, assessment: &Assessment) {
             }
         }
     }
+    if matches!(assessment.verdict, Readiness::Ready) {
+        say!(
+            "To replace a member, stop its etcd, and start 'mainstay server' with the same user, settings and data \
+             directory.\nFor the steps, see docs/tutorials/migrate-from-etcd.md, or docs/guides/kubeadm.md for a static pod."
+        );
+    }
 }

@@ -423,14 +423,23 @@ fn a_kill_at_each_step_of_a_snapshot_and_a_trim_loses_nothing() {
     let mut steps_after_commit = 0;
     for step in 1.. {
         // This must succeed whatever the last kill has left behind, and must clear that away.
-        store_snapshot(&member, &server);
+        pad_log(&member, PADDING).unwrap();
+        // A restarted member may first make up for the interrupted snapshot, so wait for one that has the new padding.
+        let padded = format!(
+            "SELECT min(last_index) FROM mainstay.log WHERE bytes > (SELECT max(bytes) FROM mainstay.log) - {PADDING}"
+        );
+        let padded: i64 = database.postgres.sql(0, &padded).unwrap().parse().unwrap();
+        eventually("a snapshot is stored", || {
+            has_stored(&server, padded - 1).then_some(())
+        });
         let status = database.json("journal status");
         assert_eq!(
             status["log"]["first_row"], status["snapshots"][1]["row"],
             "{status}"
         );
         let leftovers = format!(
-            "SELECT (SELECT count(*) FROM mainstay.chunk) <= 4, (SELECT count(*) FROM mainstay.log) < {} - {} + 10",
+            "SELECT (SELECT count(*) FROM mainstay.chunk) = (SELECT sum(chunks) FROM mainstay.snapshot HAVING count(*) = 2), \
+             (SELECT count(*) FROM mainstay.log) < {} - {} + 10",
             status["log"]["last_row"], status["log"]["first_row"]
         );
         assert_eq!(

@@ -5,6 +5,7 @@
 //! but the others must go on for as long as they are a majority. A member with a damaged value counts towards that.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::client::{Ack, FIRST_WRITE, stored_writes};
@@ -92,23 +93,38 @@ pub fn stopped_backups(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
 /// Restores the target's newest state on the machine `at`, and looks in it for the write `wanted`, or for a later one that
 /// took the same way.
 fn can_be_restored(world: &World, at: usize, wanted: &Ack) -> bool {
-    let mut patterns = String::new();
-    for ack in world.client.acks() {
-        if ack.machine == wanted.machine && ack.cluster_id == wanted.cluster_id && ack.number >= wanted.number
-        {
-            patterns += &format!(" -e '<drill {}>'", ack.number);
-        }
-    }
     let restore = format!(
-        "mainstay backup snapshot $dir/db --at=latest --backup-target=file://{} --cluster-id={:x}",
+        "mkdir restored && mainstay backup snapshot restored/db --at=latest --backup-target=file://{} --cluster-id={:x}",
         target().display(),
         wanted.cluster_id
     );
-    // In the home directory, a leftover snapshot would count as a surviving copy of the writes.
-    let line =
-        format!("dir=$(mktemp -d) && trap 'rm -r $dir' EXIT && {restore} && grep -aqF{patterns} $dir/db");
-    let (is_found, _) = world.run(at, &line);
+    let (is_restored, _) = world.run(at, &restore);
+    let dir = world.machines[at].member.dir.join("home/restored");
+    let key = format!("latest/{}", wanted.machine);
+    let is_found = is_restored && number_in(&dir.join("db"), &key) >= Some(wanted.number);
+    // A leftover snapshot would count as a surviving copy of the writes.
+    let _ = std::fs::remove_dir_all(dir);
     is_found
+}
+
+/// The current value of a key in a snapshot, if that is a number.
+fn number_in(snapshot: &Path, key: &str) -> Option<u64> {
+    let options = bbolt::Options {
+        read_only: true,
+        ..bbolt::Options::default()
+    };
+    let db = bbolt::Db::open(&disk::RealDisk::shared(), snapshot, options).ok()?;
+    let mut revisions = db.snapshot().cursor(b"key", bbolt::Wait::Block).ok()?;
+    let mut number = None;
+    let mut row = revisions.first().ok()?;
+    while let Some((_, pair)) = row {
+        let pair = mvcc::Record::decode(&pair)?;
+        if pair.key == key.as_bytes() {
+            number = String::from_utf8_lossy(pair.value).parse().ok();
+        }
+        row = revisions.next().ok()?;
+    }
+    number
 }
 
 fn outlasts_patience<T>(world: &mut World, problem: impl Fn(&World) -> Option<T>) -> Option<T> {

@@ -1,13 +1,14 @@
 {{- /* Refuses values that the schema can't judge, before Helm changes anything. This file renders no resource. */}}
 {{- $name := include "mainstay.fullname" . }}
 {{- $backup := .Values.backup }}
+{{- $settings := .Values.settings | default dict }}
 {{- $tls := .Values.tls }}
 {{- $journal := .Values.journal }}
 
 {{- if gt (len $name) (empty .Values.readReplicas.count | ternary 52 44) }}
   {{- fail (printf "The name %s is too long for a StatefulSet. Use a shorter release name, or set fullnameOverride." $name) }}
 {{- end }}
-{{- range $flag, $_ := .Values.settings }}
+{{- range $flag, $_ := $settings }}
   {{- if regexMatch "^(name|data-dir|wal-dir|config-file|force-new-cluster|root-password-file|journal(-schema|-durability|-password-file)?|(peer-)?(cert-file|key-file|trusted-ca-file|client-cert-auth|auto-tls)|backup-(target|interval|log-interval|retention|encrypt-to)|(listen-|initial-cluster|initial-advertise|auto-cluster|auto-restore|replica|join|discovery).*)$" $flag }}
     {{- fail (printf "Remove settings.%s, because the chart controls this flag. 'helm show values' lists what you can set instead." $flag) }}
   {{- end }}
@@ -16,7 +17,7 @@
 {{- if $backup.existingClaim }}{{ $writable = append $writable "/backups" }}{{ end }}
 {{- range .Values.extraVolumeMounts }}{{ if not .readOnly }}{{ $writable = append $writable .mountPath }}{{ end }}{{ end }}
 {{- range $flag := list "audit-log" "log-outputs" }}
-  {{- range $path := get $.Values.settings $flag | default "" | toString | splitList "," | compact }}
+  {{- range $path := get $settings $flag | default "" | toString | splitList "," | compact }}
     {{- $isWritable := regexMatch "^(-|stdout|stderr|default)$" $path }}
     {{- range $writable }}{{ if hasPrefix (printf "%s/" (clean .)) (printf "%s/" (clean $path)) }}{{ $isWritable = true }}{{ end }}{{ end }}
     {{- if not $isWritable }}
@@ -49,7 +50,7 @@
   {{- if gt (int .Values.replicas) 9 }}
     {{- fail "replicas can be at most 9, because every write waits for a majority of the members." }}
   {{- end }}
-  {{- $quota := get .Values.settings "quota-backend-bytes" }}
+  {{- $quota := get $settings "quota-backend-bytes" }}
   {{- range .Values.extraEnv }}
     {{- if eq .name "ETCD_QUOTA_BACKEND_BYTES" }}{{ $quota = .value | default "unknown" }}{{ end }}
   {{- end }}

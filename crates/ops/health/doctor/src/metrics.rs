@@ -236,8 +236,9 @@ impl Metrics {
 
 /// The value of a label in `name="value",…`.
 pub(crate) fn value_of<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
-    let start = labels.find(&format!("{name}=\""))? + name.len() + 2;
-    labels[start..].split('"').next()
+    let mut pairs = labels.split("\",");
+    let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix("=\""))?;
+    value.split('"').next()
 }
 
 /// Two readings of the metrics of a member.
@@ -378,6 +379,7 @@ mod tests {
             (value_of(labels, "y"), value_of(labels, "z")),
             (Some("a b"), None)
         );
+        assert_eq!(value_of(r#"role="a",le="1,2""#, "le"), Some("1,2"));
     }
 
     #[test]

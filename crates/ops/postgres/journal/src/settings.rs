@@ -299,21 +299,23 @@ fn password_in(text: &str, wanted: [&str; 4]) -> Option<String> {
         let mut chars = line.chars();
         for expected in wanted {
             let is_wildcard = chars.as_str().starts_with("*:");
-            let field = take_field(&mut chars);
-            if !is_wildcard && field != expected {
+            let (field, has_colon) = take_field(&mut chars);
+            if !has_colon || (!is_wildcard && field != expected) {
                 return None;
             }
         }
-        Some(take_field(&mut chars))
+        let (password, _) = take_field(&mut chars);
+        Some(password)
     })
 }
 
-/// Consumes one field of a password file, and the colon after it. A backslash escapes the next character.
-fn take_field(chars: &mut Chars<'_>) -> String {
+/// Consumes one field of a password file, and says whether a colon ended it. A backslash escapes the next character.
+fn take_field(chars: &mut Chars<'_>) -> (String, bool) {
     let mut field = String::new();
     loop {
         match chars.next() {
-            None | Some(':') => return field,
+            None => return (field, false),
+            Some(':') => return (field, true),
             Some('\\') => field.push(chars.next().unwrap_or('\\')),
             Some(other) => field.push(other),
         }
@@ -323,6 +325,14 @@ fn take_field(chars: &mut Chars<'_>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_line_without_a_password_field_is_skipped() {
+        for (line, expected) in [("h:1:d:u", "next"), ("h:1:d:u:", ""), (r"h:1:d:u:a\:b:c", "a:b")] {
+            let found = password_in(&format!("{line}\n*:*:*:*:next"), ["h", "1", "d", "u"]);
+            assert_eq!(found.unwrap(), expected, "{line}");
+        }
+    }
 
     /// A URL, followed by environment variables.
     fn settings(line: &str) -> Result<Settings, Error> {

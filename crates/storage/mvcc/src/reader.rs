@@ -3,6 +3,9 @@
 //! A read first asks the index which revision of the key applies, and then fetches that revision from memory if it is
 //! recent, or otherwise from the data file. A [`Reader`] only borrows these parts, so the same code serves published
 //! views and the store's unpublished state.
+//!
+//! A *record* is a key-value pair in its protobuf encoding. A [`Revision`] numbers a transaction, a [`Rev`] is one change
+//! within it, and a [`RevKey`] also says whether that change is a deletion (a tombstone).
 
 use std::cell::Cell;
 
@@ -34,7 +37,7 @@ impl Reader<'_> {
         self
     }
 
-    /// Charges a pair that was read from the data file against the budget.
+    /// Charges a pair that was read from the data file against the budget. The last pair may overdraw it.
     fn charge(&self, record: Bytes) -> Result<Bytes, Error> {
         match self.file_budget.get() {
             Some(0) => return Err(Error::OverBudget),
@@ -147,11 +150,9 @@ impl Reader<'_> {
     pub fn change(&self, change: RevKey, wait: Wait) -> Result<Bytes, Error> {
         if !change.tombstone {
             return self.record(change.rev, wait);
-        } else if let Some(recent) = self
-            .recent
-            .iter_from(change.rev)
-            .next()
-            .filter(|recent| recent.key == change)
+        }
+        if let Some(recent) = self.recent.iter_from(change.rev).next()
+            && recent.key == change
         {
             return Ok(recent.record.clone());
         }
@@ -205,30 +206,48 @@ impl Reader<'_> {
         let mut in_file: Vec<(Rev, usize)> = Vec::new();
         for (position, &rev) in revs.iter().enumerate() {
             let in_memory = if rev < oldest { None } else { self.recent.get(rev) };
-            match in_memory {
-                Some(record) if visit(position, record.clone(), None)? => {}
-                Some(_) => return Ok(false),
-                None => in_file.push((rev, position)),
+            let Some(record) = in_memory else {
+                in_file.push((rev, position));
+                continue;
+            };
+            if !visit(position, record.clone(), None)? {
+                return Ok(false);
             }
         }
-        in_file.sort_unstable();
-        let rows: Vec<[u8; 17]> = in_file.iter().map(|(rev, _)| rev.to_bytes()).collect();
-        let mut found = 0;
-        let mut continues = Ok::<bool, Error>(true);
+        self.visit_in_file(in_file, wait, visit)
+    }
+
+    /// The part of [`Reader::locate_records`] that reads the data file. Each revision comes with its position for `visit`.
+    fn visit_in_file(
+        &self,
+        mut wanted: Vec<(Rev, usize)>,
+        wait: Wait,
+        mut visit: impl FnMut(usize, Bytes, Option<u64>) -> Result<bool, Error>,
+    ) -> Result<bool, Error> {
+        // In the order of the file, so that no page is read twice.
+        wanted.sort_unstable();
+        let rows = Vec::from_iter(wanted.iter().map(|(rev, _)| rev.to_bytes()));
+        let mut next = 0;
+        let mut wants_more = Ok(true);
         self.db
             .get_many(KEY.as_bytes(), &rows, wait, |at, record, offset| {
-                if at != found {
+                // `get_many` skips missing rows. We stop at the first, and report it below.
+                if at != next {
                     return false;
                 }
-                found += 1;
-                continues = self
+                next += 1;
+                let (_, position) = wanted[at];
+                wants_more = self
                     .charge(record)
-                    .and_then(|record| visit(in_file[at].1, record, offset));
-                matches!(continues, Ok(true))
+                    .and_then(|record| visit(position, record, offset));
+                matches!(wants_more, Ok(true))
             })?;
-        match (continues?, in_file.get(found)) {
-            (true, Some(&(rev, _))) => Err(missing(rev)),
-            (continues, _) => Ok(continues),
+        if !wants_more? {
+            return Ok(false);
+        }
+        match wanted.get(next) {
+            Some(&(rev, _)) => Err(missing(rev)),
+            None => Ok(true),
         }
     }
 

@@ -114,7 +114,7 @@ impl Reconciler {
             return Step::Fail(error);
         }
         self.sides.sort(survey, own, fence, now);
-        (self.claims.drain(..)).for_each(|other| other.tell(own.cluster_id, fence));
+        (self.claims.drain(..)).for_each(|other| other.pass_on_replacements(own.cluster_id, fence));
         let urls = survey.running().map(|(url, ..)| url.clone());
         let strangers = urls.filter(|url| self.sides.is_stranger(url)).collect();
         let cluster = Cluster::new(survey, own, strangers, self.pace.observe(own.applied, now));

@@ -1,5 +1,9 @@
 //! What members tell each other. These types are sent as JSON, and members of different versions must understand each
 //! other, so a new field needs a default.
+//!
+//! There is only one exchange. A process *asks* a peer URL by sending its own [`Report`], and gets a [`Reply`] with the
+//! other's report. Two types never leave the process: an [`Answer`] is such a reply or the reason that there was none, and
+//! a [`Survey`] holds the answers from one round of asking.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +21,7 @@ pub struct Report {
     pub name: String,
     /// The peer URL that the process was started with.
     pub url: String,
-    /// Its current list.
+    /// The members that its `--auto-cluster` setting names at present.
     pub list: List,
     /// What it is waiting for, or empty. Other members repeat this text, so that every log explains a delay.
     pub note: String,
@@ -38,7 +42,7 @@ pub enum State {
 /// The state of a process without data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Empty {
-    /// The member ID that it will have.
+    /// The random number that its empty disk has drawn, which will become its member ID.
     pub ticket: MemberId,
     /// Whether it has set the data of an earlier member aside. That data prevents a new cluster from forming.
     pub must_join: bool,
@@ -53,7 +57,7 @@ pub struct Empty {
 pub struct Target {
     /// The URL, without options.
     pub url: String,
-    /// The result of the last look, or `None` before the first.
+    /// What it found when it last listed the target, or `None` if it has yet to do so.
     pub backups: Option<Backups>,
 }
 
@@ -99,7 +103,7 @@ pub struct Running {
     pub has_quorum: bool,
     /// Whether it refuses writes for any [`fence::Reason`].
     pub is_fenced: bool,
-    /// What its cluster knows of its relatives.
+    /// Which clusters its own has replaced through a recovery, and which have replaced its own.
     pub standing: Standing,
 }
 
@@ -153,10 +157,13 @@ pub struct Survey {
 impl Survey {
     /// The members with data that have answered, with the URLs at which we asked them.
     pub(crate) fn running(&self) -> impl Iterator<Item = (&String, &Report, &Running)> {
-        (self.answers.iter())
-            .filter_map(|(url, answer)| Some((url, answer.report()?, answer.report()?.running()?)))
+        self.answers.iter().filter_map(|(url, answer)| {
+            let report = answer.report()?;
+            Some((url, report, report.running()?))
+        })
     }
 
+    /// Whether `member` runs etcd, or Mainstay without `--auto-cluster`.
     pub(crate) fn is_unmanaged(&self, member: &Member) -> bool {
         let mut answers = member.peer_urls.iter().map(|url| self.answers.get(url));
         answers.any(|answer| answer == Some(&Answer::Unmanaged))
@@ -164,18 +171,16 @@ impl Survey {
 }
 
 impl Running {
-    /// Passes on the records that concern the cluster `cluster_id`, whose fence is `fence`.
-    pub(crate) fn tell(&self, cluster_id: ClusterId, fence: &mut fence::Fence) {
-        for record in self
-            .standing
-            .records(self.cluster_id)
-            .filter(|record| record.old == cluster_id)
-        {
-            fence.standing.note_replaced_by(record.new);
+    /// If this member knows that the cluster `cluster_id` has been replaced, notes that in the cluster's `fence`.
+    pub(crate) fn pass_on_replacements(&self, cluster_id: ClusterId, fence: &mut fence::Fence) {
+        for record in self.standing.records(self.cluster_id) {
+            if record.old == cluster_id {
+                fence.standing.note_replaced_by(record.new);
+            }
         }
     }
 
-    /// The facts that tell its history from others.
+    /// The facts by which `fence` decides whether two members belong to separate clusters.
     pub fn position(&self) -> Position<'_> {
         Position {
             cluster_id: self.cluster_id,
@@ -188,8 +193,8 @@ impl Running {
 }
 
 impl Report {
-    /// A question that has no effect on the member at `url`. A member asks back at the URL in a question, so we give it
-    /// its own.
+    /// A blank report, with which a program that isn't a member can ask the member at `url` without affecting it. Members
+    /// contact whoever has asked them, so the report gives that member's own URL as its sender.
     pub fn of_onlooker(url: &str) -> Report {
         Report {
             name: String::new(),

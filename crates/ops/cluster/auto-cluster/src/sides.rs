@@ -57,7 +57,7 @@ impl Sides {
             };
             if is_stranger {
                 self.strangers.insert(url.clone(), other.id);
-                other.tell(own.cluster_id, fence);
+                other.pass_on_replacements(own.cluster_id, fence);
                 self.rivals.extend(as_rival(survey, url, report, other));
             } else if is_connected {
                 fence.standing.merge(&other.standing);

@@ -30,6 +30,7 @@ pub(crate) fn published(config: &Config) -> BTreeMap<String, String> {
         ("feature-gates", format!("[{}]", gates.join(" "))),
         ("force-new-cluster", config.force_new_cluster.to_string()),
         ("heartbeat-interval", config.heartbeat_ms.to_string()),
+        // A running member replaces this with a summary of the limits that are in force.
         ("limits-file", "none".to_owned()),
         ("max-request-bytes", config.max_request_bytes.to_string()),
         ("max-txn-ops", config.max_txn_ops.to_string()),
@@ -51,17 +52,22 @@ pub(crate) fn open_urls<'a>(urls: impl Iterator<Item = &'a Url>, demands_certifi
 
 /// Whether the peer port accepts every certificate of a CA that also issues the clients' certificates.
 pub(crate) fn takes_clients_for_peers(config: &Config) -> bool {
-    let authorities = |info: &Info| -> BTreeSet<String> {
-        let pem = std::fs::read_to_string(&info.trusted_ca_file).unwrap_or_default();
-        let blocks = pem.split("-----BEGIN CERTIFICATE-----").skip(1);
-        blocks
-            .filter_map(|block| Some(block.split_once("-----END")?.0.split_whitespace().collect()))
-            .collect()
-    };
     let peers = &config.peer_tls;
     peers.allowed_cns.is_empty()
         && peers.allowed_hostnames.is_empty()
         && !authorities(peers).is_disjoint(&authorities(&config.client_tls))
+}
+
+/// The certificates in a port's CA file, each as its base64 text without line breaks.
+fn authorities(info: &Info) -> BTreeSet<String> {
+    let pem = std::fs::read_to_string(&info.trusted_ca_file).unwrap_or_default();
+    let mut found = BTreeSet::new();
+    for block in pem.split("-----BEGIN CERTIFICATE-----").skip(1) {
+        if let Some((base64, _)) = block.split_once("-----END") {
+            found.insert(base64.split_whitespace().collect());
+        }
+    }
+    found
 }
 
 /// The paths of the files that hold secrets: the private keys for TLS and tokens, and the credentials for `--join` and
@@ -90,11 +96,15 @@ fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
     if let Some(feature) = file.unsupported() {
         return Some(format!("it has {feature}"));
     }
+    if info.trusted_ca_file.is_empty() {
+        return None;
+    }
     let server = (Use::Server, "a server");
     let client = (Use::Client, "a client");
     let of_peers = "members of Mainstay with the same --peer-trusted-ca-file";
+    // Who verifies this certificate, and in which roles it is presented to them.
     let (verifiers, roles) = match flag {
-        _ if info.trusted_ca_file.is_empty() => return None,
+        // Without a separate client certificate, a member also presents this one when it dials a peer.
         "peer-cert-file" if info.client_cert_file.is_empty() => (of_peers, vec![server, client]),
         "peer-cert-file" => (of_peers, vec![server]),
         "peer-client-cert-file" => (of_peers, vec![client]),
@@ -121,17 +131,17 @@ fn refusal(file: &Inspected, flag: &str, info: &Info) -> Option<String> {
 /// file.
 pub fn client_certificate(config: &Config, cert: &str, key: &str) -> Option<CertificateFile> {
     let ca_file = Some(&config.client_tls.trusted_ca_file).filter(|file| !file.is_empty())?;
-    let read = Inspected::pair(cert, key);
-    let is_refused = read
-        .as_ref()
-        .is_ok_and(|file| file.is_refused(ca_file, Use::Client, now()));
+    let refusal = match Inspected::pair(cert, key) {
+        Ok(file) if file.is_refused(ca_file, Use::Client, now()) => {
+            Some("Mainstay refuses it as the certificate of a client".to_owned())
+        }
+        Ok(_) => None,
+        Err(error) => Some(explained(&error, cert)),
+    };
     Some(CertificateFile {
         flag: "cert".to_owned(),
         path: absolute(Path::new(cert)),
-        refusal: match read {
-            Ok(_) => is_refused.then(|| "Mainstay refuses it as the certificate of a client".to_owned()),
-            Err(error) => Some(explained(&error, cert)),
-        },
+        refusal,
         ..CertificateFile::default()
     })
 }
@@ -160,43 +170,54 @@ pub(crate) fn certificates(config: &Config) -> Vec<CertificateFile> {
         true => &config.initial_advertise_peer_urls,
         false => &[],
     };
+    let mut found = certificates_of_port("", &config.client_tls, &config.advertise_client_urls);
+    found.extend(certificates_of_port("peer-", &config.peer_tls, peer_urls));
+    found
+}
+
+/// Reads the files of the port whose flags begin with `prefix`. Its server certificate should cover `urls`.
+fn certificates_of_port(prefix: &str, info: &Info, urls: &[Url]) -> Vec<CertificateFile> {
     let mut found = Vec::new();
-    for (prefix, info, urls) in [
-        ("", &config.client_tls, &config.advertise_client_urls[..]),
-        ("peer-", &config.peer_tls, peer_urls),
+    for (flag, path, key) in [
+        ("cert-file", &info.cert_file, Some(&info.key_file)),
+        (
+            "client-cert-file",
+            &info.client_cert_file,
+            Some(&info.client_key_file),
+        ),
+        ("trusted-ca-file", &info.trusted_ca_file, None),
     ] {
-        let files = [
-            ("cert-file", &info.cert_file, Some(&info.key_file), urls),
-            (
-                "client-cert-file",
-                &info.client_cert_file,
-                Some(&info.client_key_file),
-                &[],
-            ),
-            ("trusted-ca-file", &info.trusted_ca_file, None, &[]),
-        ];
-        for (flag, path, key, urls) in files.into_iter().filter(|(_, path, ..)| !path.is_empty()) {
-            let read = match key {
-                Some(key) => Inspected::pair(path, key),
-                None => Inspected::authorities(path),
-            };
-            let lacks = |url: &&Url| {
-                url.scheme() == Scheme::Https
-                    && read.as_ref().is_ok_and(|file| !file.is_valid_for(url.host()))
-            };
-            found.push(CertificateFile {
-                flag: format!("{prefix}{flag}"),
-                path: absolute(Path::new(path)),
-                uncovered_urls: urls.iter().filter(lacks).map(Url::to_string).collect(),
-                refusal: read
-                    .as_ref()
-                    .ok()
-                    .and_then(|file| refusal(file, &format!("{prefix}{flag}"), info)),
-                expiry: read.as_ref().ok().and_then(|file| file.expiry),
-                is_issued_by_mainstay: certs::is_issued_by_mainstay(Path::new(path)),
-                error: read.err().map(|error| explained(&error, path)),
-            });
+        if path.is_empty() {
+            continue;
         }
+        let mut facts = CertificateFile {
+            flag: format!("{prefix}{flag}"),
+            path: absolute(Path::new(path)),
+            is_issued_by_mainstay: certs::is_issued_by_mainstay(Path::new(path)),
+            ..CertificateFile::default()
+        };
+        let read = match key {
+            Some(key) => Inspected::pair(path, key),
+            None => Inspected::authorities(path),
+        };
+        match read {
+            Ok(file) => {
+                facts.refusal = refusal(&file, &facts.flag, info);
+                facts.expiry = file.expiry;
+                facts.uses_ml_dsa = file.uses_ml_dsa();
+                if flag == "cert-file" {
+                    facts.uncovered_urls = uncovered_urls(&file, urls);
+                }
+            }
+            Err(error) => facts.error = Some(explained(&error, path)),
+        }
+        found.push(facts);
     }
     found
+}
+
+/// The HTTPS URLs whose host the certificate doesn't name.
+fn uncovered_urls(file: &Inspected, urls: &[Url]) -> Vec<String> {
+    let is_uncovered = |url: &&Url| url.scheme() == Scheme::Https && !file.is_valid_for(url.host());
+    urls.iter().filter(is_uncovered).map(Url::to_string).collect()
 }

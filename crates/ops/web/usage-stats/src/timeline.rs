@@ -3,6 +3,11 @@
 //! This lets us break down a write's latency without attaching timestamps to requests. The revision in a response
 //! identifies its batch, and only slow or sampled requests look it up. Each pipeline stage takes the lock once per
 //! batch.
+//!
+//! ```text
+//! start                       committed         applied           end
+//!   ├─── WAL ───┬─ replication ───┼───── apply ─────┼─── respond ───┤
+//! ```
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -22,13 +27,13 @@ const BATCHES_MAX: usize = 512;
 #[derive(Default)]
 pub struct Timeline(Mutex<Reports>);
 
+/// Each queue has the oldest batch first, and `index` is always that of a batch's last entry.
 #[derive(Default)]
 struct Reports {
     /// The WAL write in progress: the index of its last entry, and the time at which it started.
     syncing: Option<(LogIndex, Instant)>,
     syncs: VecDeque<Sync>,
-    /// The last index of each committed batch, and the time of the commit.
-    commits: VecDeque<(LogIndex, Instant)>,
+    commits: VecDeque<Commit>,
     applied: VecDeque<Applied>,
 }
 
@@ -36,6 +41,11 @@ struct Sync {
     index: LogIndex,
     start: Instant,
     end: Instant,
+}
+
+struct Commit {
+    index: LogIndex,
+    at: Instant,
 }
 
 struct Applied {
@@ -64,7 +74,7 @@ impl Timeline {
 
     /// The entries up to `index` are committed.
     pub fn committed(&self, index: LogIndex, now: Instant) {
-        push(&mut lock(&self.0).commits, (index, now));
+        push(&mut lock(&self.0).commits, Commit { index, at: now });
     }
 
     /// Records that a batch of entries was applied.
@@ -87,37 +97,54 @@ impl Timeline {
         end: Instant,
     ) -> Option<Stages> {
         let reports = lock(&self.0);
-        let batches = &reports.applied;
-        let mut position = batches.partition_point(|batch| batch.revision < revision || batch.at < start);
-        if !is_new {
-            let after = batches.partition_point(|batch| batch.revision <= revision && batch.at <= end);
-            position = position.max(after.saturating_sub(1));
-        }
-        let batch = batches.get(position)?;
-        let commit = reports.commits.partition_point(|(index, _)| *index < batch.index);
-        if commit == 0 && reports.commits.len() == BATCHES_MAX {
-            return None;
-        }
+        let batch = reports.batch_of(revision, is_new, start, end)?;
+        // Different threads have taken these times, so force them into order.
         let applied = batch.at.min(end).max(start);
-        let committed = reports.commits.get(commit)?.1.clamp(start, applied);
-        let own = reports.syncs.partition_point(|sync| sync.index < batch.index);
-        let wal = match reports.syncs.get(own) {
-            // The entry may also have waited for the previous sync to finish, so count that sync as well as the entry's
-            // own.
-            Some(sync) if sync.end <= committed => {
-                let both = reports.syncs.range(own.saturating_sub(1)..=own);
-                both.map(|sync| sync.end.saturating_since(sync.start.max(start)))
-                    .sum()
-            }
-            // The other members formed a quorum before our own sync finished, so the WAL added no delay.
-            _ => Duration::ZERO,
-        };
+        let committed = reports.commit_time(batch.index)?.clamp(start, applied);
+        let wal = reports.wal_delay(batch.index, start, committed);
         Some(Stages::of(&[
             (Stage::Wal, wal),
             (Stage::Replication, committed.saturating_since(start + wal)),
             (Stage::Apply, applied.saturating_since(committed)),
             (Stage::Respond, end.saturating_since(applied)),
         ]))
+    }
+}
+
+impl Reports {
+    /// The batch that holds a write. The arguments are those of [`Timeline::stages`].
+    fn batch_of(&self, revision: Revision, is_new: bool, start: Instant, end: Instant) -> Option<&Applied> {
+        let batches = &self.applied;
+        let first_possible = batches.partition_point(|batch| batch.revision < revision || batch.at < start);
+        if is_new {
+            return batches.get(first_possible);
+        }
+        let too_late = batches.partition_point(|batch| batch.revision <= revision && batch.at <= end);
+        let last_possible = too_late.saturating_sub(1);
+        batches.get(last_possible.max(first_possible))
+    }
+
+    /// When the entry at `index` was committed, if we still know.
+    fn commit_time(&self, index: LogIndex) -> Option<Instant> {
+        let position = self.commits.partition_point(|commit| commit.index < index);
+        let may_be_forgotten = position == 0 && self.commits.len() == BATCHES_MAX;
+        if may_be_forgotten {
+            return None;
+        }
+        Some(self.commits.get(position)?.at)
+    }
+
+    /// How long the entry at `index` waited for our WAL between `start` and `committed`.
+    fn wal_delay(&self, index: LogIndex, start: Instant, committed: Instant) -> Duration {
+        let own = self.syncs.partition_point(|sync| sync.index < index);
+        if self.syncs.get(own).is_none_or(|sync| sync.end > committed) {
+            // The other members formed a quorum before our own sync finished.
+            return Duration::ZERO;
+        }
+        // The entry may have had to wait for the previous sync, before its own could begin.
+        let both = self.syncs.range(own.saturating_sub(1)..=own);
+        both.map(|sync| sync.end.saturating_since(sync.start.max(start)))
+            .sum()
     }
 }
 

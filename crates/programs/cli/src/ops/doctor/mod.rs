@@ -79,6 +79,9 @@ const IGNORE: Flag = flag(
 /// The exit code when a finding is at least as severe as `--fail-on`.
 const EXIT_FINDINGS: u8 = 7;
 
+/// The width of the column of severities, after which findings and their steps begin.
+const INDENT: usize = 9;
+
 /// The command line that selects each `Scope` of checks.
 const SCOPES: [(Scope, &str); 5] = [
     (Scope::Cluster, "doctor"),
@@ -107,23 +110,7 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
             context.clone(),
             offline(parsed.text("offline"), parsed.text("wal-dir"))?,
         ),
-        Scope::Cluster | Scope::Member | Scope::Migration => {
-            let (reaching, member) = installed::connection(context);
-            let patience = match parsed.given("command-timeout") {
-                true => context.timeout(),
-                false => collect::PATIENCE,
-            };
-            let depth = Depth::Full {
-                window: parsed.duration("window"),
-                compares_data: parsed.is(COMPARE_DATA.name),
-                announce: &|window| {
-                    if window > survey::SHORT_WINDOW && format == Format::Simple {
-                        note!("Looking at the members for {} seconds ...", window.as_secs());
-                    }
-                },
-            };
-            collect::cluster(reaching, member, patience, depth).await?
-        }
+        Scope::Cluster | Scope::Member | Scope::Migration => online(context).await?,
     };
     cluster.ignored = ignored;
     let mut report = doctor::examine(&cluster, scope).merged();
@@ -131,6 +118,7 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
         step.command = commands::complete(&context, &step.command);
     }
     if !parsed.is("compare-data") {
+        // A check that nobody has asked for doesn't count as skipped.
         report.skipped.retain(|check| *check != doctor::DATA_DIFFERS_NAME);
     }
     match format {
@@ -139,23 +127,25 @@ pub(crate) async fn doctor(context: &Context) -> Result<(), Failure> {
     }
     if parsed.given("bundle") {
         // Build a separate report for the bundle, because the printed report may name key prefixes and the user.
-        (cluster.space, cluster.limits) = (None, Vec::new());
+        cluster.space = None;
+        cluster.limits.clear();
         bundle::write(
             Path::new(parsed.text("bundle")),
             &cluster,
             &doctor::examine(&cluster, scope),
         )?;
     }
-    match report.findings.iter().any(|finding| finding.severity >= fail_on) {
-        true => Err(Failure::new(EXIT_FINDINGS, "")),
-        // Fail if the report is incomplete, even without findings. Otherwise a member that we couldn't check would
-        // appear to be healthy.
-        false if report.is_incomplete() => Err(Failure::new(
+    if report.findings.iter().any(|finding| finding.severity >= fail_on) {
+        return Err(Failure::new(EXIT_FINDINGS, ""));
+    }
+    // Otherwise a member that we couldn't check would appear to be healthy.
+    if report.is_incomplete() {
+        return Err(Failure::new(
             EXIT_ERROR,
             "not everything could be checked; the report says why",
-        )),
-        false => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 /// The names of the checks in `--ignore`.
@@ -168,25 +158,49 @@ fn ignored(parsed: &Parsed) -> Result<Vec<String>, Failure> {
 }
 
 fn scope(parsed: &Parsed) -> Result<Scope, Failure> {
-    let preflight = parsed.is("preflight");
-    let offline = parsed.given("offline");
     let refuse = |text| Err(Failure::bad_args(text));
-    match (preflight, offline) {
-        (true, true) => refuse("give either --preflight or --offline"),
-        (false, _) if !parsed.args.is_empty() => refuse("only --preflight takes arguments"),
-        (_, false) if parsed.given("wal-dir") => {
-            refuse("--wal-dir needs --offline; for --preflight, give it after --")
-        }
-        (_, true) if parsed.given("bundle") => {
-            refuse("--offline has no --bundle, because its findings may name keys")
-        }
-        (false, false) => Ok(Scope::Cluster),
-        _ if parsed.is("compare-data") => refuse("--compare-data needs a running cluster"),
-        (true, false) => Ok(Scope::Preflight),
-        (false, true) => Ok(Scope::Offline),
+    let scope = match (parsed.is("preflight"), parsed.given("offline")) {
+        (true, true) => return refuse("give either --preflight or --offline"),
+        (true, false) => Scope::Preflight,
+        (false, true) => Scope::Offline,
+        (false, false) => Scope::Cluster,
+    };
+    if !parsed.args.is_empty() && scope != Scope::Preflight {
+        return refuse("only --preflight takes arguments");
     }
+    if parsed.given("wal-dir") && scope != Scope::Offline {
+        return refuse("--wal-dir needs --offline; for --preflight, give it after --");
+    }
+    if parsed.given("bundle") && scope == Scope::Offline {
+        return refuse("--offline has no --bundle, because its findings may name keys");
+    }
+    if parsed.is("compare-data") && scope != Scope::Cluster {
+        return refuse("--compare-data needs a running cluster");
+    }
+    Ok(scope)
 }
 
+/// Gathers the facts from a running cluster, and returns them with the context that has reached it.
+async fn online(context: &Context) -> Result<(Context, Cluster), Failure> {
+    let parsed = &context.parsed;
+    let (reaching, member) = installed::connection(context);
+    let patience = match parsed.given("command-timeout") {
+        true => context.timeout(),
+        false => collect::PATIENCE,
+    };
+    let depth = Depth::Full {
+        window: parsed.duration("window"),
+        compares_data: parsed.is(COMPARE_DATA.name),
+        announce: &|window| {
+            if window > survey::SHORT_WINDOW && context.printer.format == Format::Simple {
+                note!("Looking at the members for {} seconds ...", window.as_secs());
+            }
+        },
+    };
+    collect::cluster(reaching, member, patience, depth).await
+}
+
+/// Gathers the facts from the files of a stopped member.
 fn offline(dir: &str, wal_dir: &str) -> Result<Cluster, Failure> {
     let files = utl::check::for_doctor(dir, wal_dir)?;
     let wal_dir = (!wal_dir.is_empty()).then(|| Path::new(wal_dir));
@@ -255,26 +269,29 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
     }
     print_findings(&report.findings);
     print_totals(report);
-    // Always list the members that weren't fully checked, even if the operator has chosen to ignore that finding.
-    let unchecked = cluster
-        .members
-        .iter()
-        .filter(|member| member.host.is_none() && scope == Scope::Cluster);
-    let (partly, not_at_all): (Vec<_>, Vec<_>) = unchecked.partition(|member| member.status.is_some());
-    for (members, verdict) in [
-        (partly, "Checked without their machines and settings"),
-        (not_at_all, "Not checked at all"),
-    ] {
-        if !members.is_empty() {
-            say!(
-                "{verdict}: {}.",
-                members
-                    .into_iter()
-                    .map(Member::label)
-                    .collect::<Vec<_>>()
-                    .join(", ")
-            );
+    if scope == Scope::Cluster {
+        print_unchecked_members(cluster);
+    }
+}
+
+/// Lists the members that weren't fully checked, even if the operator has chosen to ignore that finding.
+fn print_unchecked_members(cluster: &Cluster) {
+    let mut partly = Vec::new();
+    let mut not_at_all = Vec::new();
+    for member in cluster.members.iter().filter(|member| member.host.is_none()) {
+        match member.status {
+            Some(_) => partly.push(member.label()),
+            None => not_at_all.push(member.label()),
         }
+    }
+    if !partly.is_empty() {
+        say!(
+            "Checked without their machines and settings: {}.",
+            partly.join(", ")
+        );
+    }
+    if !not_at_all.is_empty() {
+        say!("Not checked at all: {}.", not_at_all.join(", "));
     }
 }
 
@@ -282,7 +299,10 @@ fn print(cluster: &Cluster, report: &Report, scope: Scope) {
 /// belongs to it, and the findings already report the missing member.
 fn note_skipped_endpoints(cluster: &Cluster) {
     let is_whole = (cluster.members.iter()).all(|member| member.status.is_some() || member.name.is_empty());
-    for stranger in cluster.strangers.iter().filter(|_| is_whole) {
+    if !is_whole {
+        return;
+    }
+    for stranger in &cluster.strangers {
         match &stranger.found {
             Found::Silent(silence, reason) if *silence != Silence::Waiting => {
                 note!("Skipping an endpoint that does not respond and that no member advertises: {reason}")
@@ -301,8 +321,8 @@ fn print_findings(findings: &[Finding]) {
             _ => Style::new(),
         };
         let severity = finding.severity.name().to_uppercase();
-        let text = fit(&format!("{} [{}]", finding.text, finding.check), 9);
-        say!("{}{text}", paint(style, format!("{severity:<9}")));
+        let text = fit(&format!("{} [{}]", finding.text, finding.check), INDENT);
+        say!("{}{text}", paint(style, format!("{severity:<INDENT$}")));
         print_steps(&finding.steps);
     }
 }
@@ -310,9 +330,9 @@ fn print_findings(findings: &[Finding]) {
 fn print_steps(steps: &[Step]) {
     for step in steps {
         match step.command.is_empty() {
-            true => say!("         {}", fit(&step.text, 9)),
+            true => say!("{:INDENT$}{}", "", fit(&step.text, INDENT)),
             // Print the explanation as a shell comment after the command, so that the operator can paste both together.
-            false => say!("         $ {}    # {}", step.command, step.text),
+            false => say!("{:INDENT$}$ {}    # {}", "", step.command, step.text),
         }
     }
     say!("");

@@ -166,6 +166,7 @@ fn secrets_appear_in_no_response() {
     for (key, old, new) in [
         (SECRET, &secret[..], &secret[..secret.len() - 9]),
         ("/copy", &golden("secret.yaml"), &secret),
+        ("/compressed", &secret, &golden("secret.compressed")),
         ("/card", br#"{"pin":"hunter2"}"#, br#"{"pin":"hunter3"}"#),
     ] {
         let (old, new) = (put(tab, key, old), put(tab, key, new));
@@ -691,6 +692,27 @@ fn long_keys_do_not_break_paging_and_long_texts_are_cut() {
     );
     let whole = tab.ok("key", json!({"key": "a", "all": true}));
     assert_eq!(whole["value"]["text"].as_str().unwrap().len(), 4 << 20);
+}
+
+#[test]
+fn a_call_decompresses_only_a_few_large_objects() {
+    let setup = Setup::new("compressed", &[]);
+    let tab = &setup.tab;
+    for key in ["a", "a", "a", "a", "b", "c", "d", "e"] {
+        put(tab, key, golden("largest.compressed"));
+    }
+    for (name, request) in [
+        ("keys", json!({})),
+        ("search", json!({"query": "kind: Widget", "values": true})),
+        ("history", json!({"key": "a"})),
+    ] {
+        let page = tab.ok(name, request);
+        let rows = page["rows"].as_array().unwrap().len();
+        assert!(
+            (1..=3).contains(&rows) && !page["cursor"].is_null(),
+            "{name}: {page}"
+        );
+    }
 }
 
 #[test]

@@ -156,6 +156,8 @@ impl Lines {
         if excess > 1 {
             self.0.truncate(LINES_MAX);
             self.0.push(format!("  ({excess} more lines)"));
+            // Callers keep many rows, and a small compressed value can have a million lines.
+            self.0.shrink_to_fit();
         }
         self.0
     }

@@ -15,13 +15,15 @@
 //! by displaying or searching it. Values are untrusted input, so any bytes are accepted and the work per value is
 //! bounded. The crate does no I/O.
 //!
-//! `value` detects the format and parses it into a `node` tree, with help from `yaml`, `protobuf` and `schema`. `mask`
-//! decides what is secret, `draft` and `edit` make a document with secrets editable, and `compare` computes
-//! differences. `key` interprets Kubernetes key names, and `text` escapes characters that are unsafe to display.
+//! `value` detects the format and parses it into a `node` tree, with help from `compression`, `yaml`, `protobuf` and
+//! `schema`. `mask` decides what is secret, `draft` and `edit` make a document with secrets editable, and `compare`
+//! computes differences. `key` interprets Kubernetes key names, and `text` escapes characters that are unsafe to
+//! display.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod compare;
+mod compression;
 mod draft;
 mod edit;
 mod key;

@@ -3,13 +3,12 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
+use crate::compression::{FRAME_MAGIC, GZIP_MAGIC, has_frame_checksum};
 use crate::node::Node;
 use crate::{key, protobuf, text};
 
 /// The first bytes of a Kubernetes object in CBOR (RFC 8949, section 3.4.6).
 const CBOR_MAGIC: &[u8] = b"\xd9\xd9\xf7";
-/// The first bytes of gzip (RFC 1952).
-pub(crate) const GZIP_MAGIC: &[u8] = b"\x1f\x8b\x08";
 
 /// A name that contains one of these words denotes a secret.
 const SECRET_WORDS: [&str; 14] = [
@@ -320,9 +319,16 @@ impl Rules<'_> {
         let plain = letters(&text);
         let has = |magic: &&[u8]| bytes.windows(magic.len()).any(|window| window == *magic);
         self.is_apisix
-            || [protobuf::MAGIC, CBOR_MAGIC, GZIP_MAGIC, b"apiVersion"]
-                .iter()
-                .any(has)
+            || [
+                protobuf::MAGIC,
+                CBOR_MAGIC,
+                GZIP_MAGIC,
+                FRAME_MAGIC,
+                b"apiVersion",
+            ]
+            .iter()
+            .any(has)
+            || has_frame_checksum(bytes)
             || SECRET_WORDS.iter().any(|word| plain.contains(word))
             || self.mask.fields.iter().any(|field| plain.contains(field))
             || self.secret_start(&text).is_some()

@@ -47,6 +47,22 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
+/// A Kubernetes frame with a valid checksum.
+fn frame(algorithm: u8, body: &[u8]) -> Vec<u8> {
+    let head = [0, b'k', b'8', b's', algorithm];
+    let checksum = crc32c::crc32c(&[&head, body].concat());
+    [&head[..], &checksum.to_le_bytes(), body].concat()
+}
+
+/// The body of a frame that holds `bytes` and announces `length`.
+fn deflated(length: usize, bytes: &[u8]) -> Vec<u8> {
+    let mut body = Vec::new();
+    prost::encoding::encode_varint(length as u64, &mut body);
+    let mut encoder = flate2::write::DeflateEncoder::new(body, flate2::Compression::fast());
+    encoder.write_all(bytes).unwrap();
+    encoder.finish().unwrap()
+}
+
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = vec![number << 3 | 2];
     prost::encoding::encode_varint(bytes.len() as u64, &mut out);
@@ -94,10 +110,81 @@ fn objects_have_the_yaml_of_kubectl() {
     }
 }
 
+#[test]
+fn objects_that_kubernetes_has_compressed_look_the_same() {
+    for name in ["pod", "custom", "secret"] {
+        let [plain, compressed] =
+            ["bin", "compressed"].map(|end| value("/a", golden(&format!("{name}.{end}"))));
+        assert_eq!(compressed.text(), plain.text());
+        assert_eq!(compressed.writer(), plain.writer());
+        assert_eq!(compressed.label(), plain.label() + ", compressed");
+        assert!(compressed.editable().is_err());
+    }
+    check_masked(SECRET_KEY, &golden("secret.compressed"));
+    assert_eq!(value("/a", golden("verbatim.compressed")).text(), "abc");
+    assert_eq!(
+        value("/a", golden("largest.compressed")).format(),
+        Format::Kubernetes
+    );
+}
+
+/// Searching the output for the secret would prove nothing here, since a hex dump of the stream gives it away too.
+#[test]
+fn unreadable_frames_are_masked_as_a_whole() {
+    let (plain, real) = (golden("secret.bin"), golden("secret.compressed"));
+    let body = deflated(plain.len(), &plain);
+    assert_eq!(value("/a", frame(1, &body)).format(), Format::Kubernetes);
+    let mut cases = vec![
+        ("unknown algorithm", frame(2, &body)),
+        ("no length", frame(1, b"")),
+        ("longer than announced", frame(1, &deflated(2, b"abc"))),
+        (
+            "shorter than announced",
+            frame(1, &deflated(plain.len() + 1, &plain)),
+        ),
+        ("unfinished stream", frame(1, &body[..body.len() - 1])),
+        ("bytes after the stream", frame(1, &[&body[..], b"x"].concat())),
+        ("frame in a frame", frame(0, &real)),
+        ("gzip in a frame", frame(0, &gzip(&plain))),
+        ("frame in gzip", gzip(&real)),
+        ("frame in other bytes", field(1, &real)),
+    ];
+    for at in 0..real.len() {
+        let mut damaged = real.clone();
+        damaged[at] ^= 1 << (at % 8);
+        cases.extend([("flipped bit", damaged), ("cut", real[..at.max(4)].to_vec())]);
+    }
+    for (name, bytes) in cases {
+        for key in [SECRET_KEY, "/copy"] {
+            let expected = format!("‹masked, {} bytes›", bytes.len());
+            assert_eq!(value(key, &bytes).text(), expected, "{name} at {key}");
+        }
+    }
+    let encrypted = value(SECRET_KEY, [b"k8s:enc:aescbc:v1:one:", &real[..]].concat());
+    assert_eq!(
+        (encrypted.format(), encrypted.masked_count()),
+        (Format::Encrypted, 1)
+    );
+}
+
+#[test]
+fn decompression_bombs_are_stopped_and_charged() {
+    let large = vec![b'a'; (2 << 20) + 1];
+    for (announced, inflated) in [(10, 10), (2 << 20, 2 << 20), (large.len(), 0), (usize::MAX, 0)] {
+        let bomb = frame(1, &deflated(announced, &large));
+        let shown = value("/a", &bomb);
+        assert_eq!(
+            (shown.format(), shown.cost()),
+            (Format::Hidden, bomb.len() + inflated)
+        );
+    }
+    assert_eq!(value("/a", frame(0, &large)).format(), Format::Hidden);
+}
+
 /// Uses the test data of the Go module k8s.io/api, which has an object of each kind with all fields set, both as
 /// protobuf and as JSON.
 #[test]
-#[ignore = "needs KUBERNETES_API, the folder of the Go module k8s.io/api; `cargo xtask suites kubernetes` sets it"]
+#[ignore = "needs KUBERNETES_API, the folder of the Go module k8s.io/api; `cargo xtask suites kubernetes-storage` sets it"]
 fn all_kinds_decode_to_their_json() {
     let folder = Path::new(&std::env::var("KUBERNETES_API").unwrap()).join("testdata/HEAD");
     let mut known = 0;
@@ -133,6 +220,7 @@ fn damaged_secret_shows_nothing_in_any_encoding() {
     let cbor = b"\xd9\xd9\xf7\xa2\x44data\xa1\x41a\x47hunter2\x44kind\x46Secret".to_vec();
     for whole in [
         gzip(&stored),
+        frame(0, &stored),
         gzip(&gzip(&json)),
         golden("secret.yaml"),
         cbor,
@@ -383,6 +471,11 @@ fn random_input_never_panics() {
         compare(&whole, &value("/a", damaged));
         let noise: Vec<u8> = (0..random.usize(..30)).map(|_| random.u8(..40)).collect();
         compare(&value("/a", unknown_kind(&noise)), &value("/a", &text));
+        // A fuzzer would hardly get past the checksum.
+        let mut body = deflated(text.len(), text.as_bytes());
+        let at = random.usize(..body.len());
+        body[at] = random.u8(..);
+        value("/a", frame(1, &body)).text();
 
         // Saving an unchanged draft must give back exactly what was stored.
         for stored in [

@@ -1,18 +1,17 @@
 //! Recognizes the format of a value, and applies the mask before any part of it can be read.
 
-use std::io::Read;
-
 use serde::Serialize;
 use types::Revision;
 use x509_parser::pem::Pem;
 
+use crate::compression::{Compression, FRAME_MAGIC, decompress};
 use crate::draft::{Draft, Syntax};
-use crate::mask::{GZIP_MAGIC, Mask, is_boolean, is_kubernetes_secret};
+use crate::mask::{Mask, is_boolean, is_kubernetes_secret};
 use crate::node::Node;
 use crate::{key, protobuf, text, yaml};
 
 /// The size limit for values that we show. It also applies after decompression. For comparison, requests are limited to
-/// 1.5 MiB by default.
+/// 1.5 MiB by default, and Kubernetes compresses no object above 1,472 KiB.
 const DECODED_BYTES_MAX: usize = 2 << 20;
 /// The limit on the estimated size of a value's displayed text, which indentation and escapes can make several times
 /// larger than the value. The limit leaves room for the hex dump of any value that we decode.
@@ -35,7 +34,7 @@ pub struct Value {
     /// `metadata.managedFields`, which kubectl does not print.
     pub(crate) managed_fields: Option<Node>,
     note: Option<&'static str>,
-    is_gzip: bool,
+    compression: Option<Compression>,
     is_kubernetes: bool,
     cost: usize,
 }
@@ -117,7 +116,11 @@ impl Value {
             Format::Hidden => "Masked",
             Format::Empty => "Empty",
         };
-        format!("{label}{}", if self.is_gzip { ", gzip" } else { "" })
+        match self.compression {
+            Some(Compression::Gzip) => format!("{label}, gzip"),
+            Some(Compression::Kubernetes) => format!("{label}, compressed"),
+            None => label.to_owned(),
+        }
     }
 
     /// A sentence for the user that explains why the value is shown in an unusual way, if it is.
@@ -238,17 +241,15 @@ impl Value {
             "The console can't separate the secrets in this value from the rest, so it can't edit it. Use etcdctl put.",
         )?;
         // A text field of a browser drops carriage returns, and does not show the other escaped characters.
-        let text = text::as_text(source).filter(|text| !self.is_gzip && !text.contains(text::needs_escape));
+        let text = text::as_text(source)
+            .filter(|text| self.compression.is_none() && !text.contains(text::needs_escape));
         text.ok_or("The console does not edit binary values or invisible characters. Use etcdctl put.")
     }
 
     fn recognize(key: &[u8], stored: &[u8]) -> Value {
         let mut inflated = Vec::new();
-        let is_gzip = stored.starts_with(GZIP_MAGIC) && {
-            let mut input = flate2::bufread::MultiGzDecoder::new(stored).take(DECODED_BYTES_MAX as u64 + 1);
-            input.read_to_end(&mut inflated).is_ok()
-        };
-        let bytes = if is_gzip { &inflated } else { stored };
+        let compression = decompress(stored, DECODED_BYTES_MAX, &mut inflated);
+        let bytes = if compression.is_some() { &inflated } else { stored };
         let mut value = Value {
             format: Format::Binary,
             tree: None,
@@ -256,8 +257,11 @@ impl Value {
             draft: None,
             managed_fields: None,
             note: None,
-            is_gzip,
-            is_kubernetes: key::title(key).is_some() || bytes.starts_with(protobuf::MAGIC),
+            compression,
+            // A frame that we can't read stays binary, and `apply` masks all binary values of Kubernetes.
+            is_kubernetes: key::title(key).is_some()
+                || stored.starts_with(FRAME_MAGIC)
+                || bytes.starts_with(protobuf::MAGIC),
             cost: stored.len() + inflated.len(),
         };
         if bytes.len() > DECODED_BYTES_MAX {

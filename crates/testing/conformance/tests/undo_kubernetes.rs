@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use conformance::console::Console;
 use conformance::{Harness, Member, eventually};
 use serde_json::{Value, json};
 
@@ -19,29 +20,52 @@ const APPS: &str = "/apis/apps/v1/namespaces/shop";
 /// collector.
 const PROBATION: Duration = Duration::from_secs(120);
 
+/// What `undo` can only find out by decoding the objects.
+const WARNINGS: [&str; 3] = [
+    "NodePort 30080, which now belongs to bank/web",
+    "volume disk of the claim data is gone",
+    "pod hold had no controller",
+];
+
+/// How the API server stores objects.
+#[derive(Clone, Copy)]
+enum Storage {
+    /// Nothing is compressed, and Secrets are encrypted.
+    Plain,
+    /// Everything is compressed, and ConfigMaps are also encrypted. Only our masking hides a Secret.
+    Compressed,
+    /// Everything is compressed and then encrypted.
+    Encrypted,
+}
+
 #[test]
 #[ignore = "needs kube-apiserver, kube-controller-manager, curl and openssl"]
 fn a_namespace_comes_back_from_the_history_and_stays() {
-    let warnings = [
-        "NodePort 30080, which now belongs to bank/web",
-        "volume disk of the claim data is gone",
-        "pod hold had no controller",
-    ];
-    restore("secrets", false, &warnings);
+    restore(Storage::Plain, false, &WARNINGS);
+}
+
+#[test]
+#[ignore = "needs kube-apiserver, kube-controller-manager, curl and openssl"]
+fn a_compressed_namespace_comes_back_from_the_history_and_stays() {
+    restore(Storage::Compressed, false, &WARNINGS);
 }
 
 #[test]
 #[ignore = "needs kube-apiserver, kube-controller-manager, curl and openssl"]
 fn a_fully_encrypted_namespace_comes_back_from_the_backups_and_stays() {
-    restore("*.*", true, &["from the backups", "couldn't check 2 objects"]);
+    restore(
+        Storage::Encrypted,
+        true,
+        &["from the backups", "couldn't check 2 objects"],
+    );
 }
 
-fn restore(encrypted: &str, compacts: bool, expected: &[&str]) {
+fn restore(storage: Storage, compacts: bool, expected: &[&str]) {
     let (harness, member) = (Harness::find(), Member::new("undo-kubernetes"));
     let target = format!("--backup-target=file://{}", member.dir.join("backups").display());
     let _server = member.start(&harness, OURS, &[&target, ONCE, "--backup-log-interval=1s"]);
     let shell = Shell::new(&harness, &member);
-    let (api, _controllers) = start_kubernetes(&member, encrypted);
+    let (api, _controllers) = start_kubernetes(&member, storage);
     let kept = create_objects(&api);
     let uids = || {
         kept.each_ref()
@@ -51,6 +75,7 @@ fn restore(encrypted: &str, compacts: bool, expected: &[&str]) {
     let (before, old_pods) = (uids(), pods());
     assert!(before.iter().all(Value::is_string), "{before:?}");
     shell.expect("undo --namespace=shop", 1, &["the namespace exists"]);
+    check_display(&member, &shell, storage);
 
     // A pod that is slow to stop holds the termination up, so that the namespace's status is written before the other
     // objects are deleted.
@@ -117,7 +142,42 @@ fn restore(encrypted: &str, compacts: bool, expected: &[&str]) {
     assert_eq!(pods().len(), 2);
 }
 
-fn start_kubernetes(member: &Member, encrypted: &str) -> (ApiServer, Process) {
+/// Checks what the console, `history` and `top` make of the stored objects.
+fn check_display(member: &Member, shell: &Shell, storage: Storage) {
+    let encrypted = ("Encrypted by Kubernetes", "ciphertext: ‹masked");
+    let expected = match storage {
+        Storage::Plain => [("Kubernetes Namespace (v1)", "name: shop"), encrypted],
+        Storage::Compressed => [
+            ("Kubernetes Namespace (v1), compressed", "name: shop"),
+            (
+                "Kubernetes Secret (v1), compressed",
+                "password: ‹masked, 7 bytes›",
+            ),
+        ],
+        Storage::Encrypted => [encrypted; 2],
+    };
+    let console = Console::new(member.client_port());
+    let keys = ["/registry/namespaces/shop", "/registry/secrets/shop/db"];
+    for (key, (label, line)) in keys.into_iter().zip(expected) {
+        let page = console.ok("key", json!({"key": key}));
+        assert_eq!(page["value"]["label"], label);
+        for shown in [page.to_string(), shell.ok(&format!("history {key}"))] {
+            assert!(shown.contains(line), "{shown}");
+            assert!(
+                !shown.contains("hunter") && !shown.contains("aHVudGVy"),
+                "{shown}"
+            );
+        }
+    }
+    shell.expect("top space --by=namespace", 0, &["shop"]);
+}
+
+fn start_kubernetes(member: &Member, storage: Storage) -> (ApiServer, Process) {
+    let (algorithm, encrypted) = match storage {
+        Storage::Plain => ("None", "secrets"),
+        Storage::Compressed => ("Deflate", "configmaps"),
+        Storage::Encrypted => ("Deflate", "*.*"),
+    };
     let write =
         |file: &str, content: Value| fs::write(member.dir.join(file), content.to_string()).expect("a file");
     let provider = json!({"aescbc": {"keys": [{"name": "one", "secret": "MDEyMzQ1Njc4OWFiY2RlZg=="}]}});
@@ -126,10 +186,20 @@ fn start_kubernetes(member: &Member, encrypted: &str) -> (ApiServer, Process) {
         json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
                "resources": [{"resources": [encrypted], "providers": [provider]}]}),
     );
+    write(
+        "compression.json",
+        json!({"apiVersion": "apiserver.config.k8s.io/v1alpha1", "kind": "StorageCompressionConfiguration",
+               "compressionResources": [{"resources": ["secrets", "*.*"], "algorithm": algorithm, "minSize": 64}]}),
+    );
     let api = ApiServer::start_with(
         &member.dir,
         &member.endpoint(),
-        &["--encryption-provider-config=encryption.json"],
+        &[
+            "--encryption-provider-config=encryption.json",
+            "--storage-compression-config=compression.json",
+            // An API server refuses to compress while it has to stay compatible with 1.37.
+            "--min-compatibility-version=1.38",
+        ],
     );
     let server = format!("https://127.0.0.1:{}", api.port);
     write(

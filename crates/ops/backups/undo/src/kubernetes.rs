@@ -2,7 +2,7 @@
 //!
 //! Kubernetes first marks a namespace as terminating, then deletes its objects, and deletes the namespace last. We
 //! restore the state just before the mark, since anything later would be deleted again. Values are written back byte for
-//! byte under their old keys, so objects that are encrypted at rest work too. We only decode a value to order the
+//! byte under their old keys, so objects that are compressed or encrypted work too. We only decode a value to order the
 //! objects and to warn of conflicts, and fall back on the name of its resource where we can't.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,12 +40,29 @@ const DEPENDENTS: [&str; 3] = ["replicasets", "jobs", "controllerrevisions"];
 /// A chain of owners that is longer than this must be a cycle.
 const OWNERS_MAX: usize = 16;
 
+/// The fields that [`essentials`] keeps.
+const ESSENTIALS: [&[&str]; 10] = [
+    &["metadata", "uid"],
+    &["metadata", "deletionTimestamp"],
+    &["metadata", "ownerReferences"],
+    &["metadata", "labels", MANAGED_BY],
+    &["spec", "selector"],
+    &["spec", "ports"],
+    &["spec", "healthCheckNodePort"],
+    &["spec", "clusterIP"],
+    &["spec", "clusterIPs"],
+    &["spec", "volumeName"],
+];
+const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
+/// How many times larger than the stored key and value those fields may be, as JSON.
+const EXPANSION_MAX: usize = 32;
+
 /// An object in a namespace.
 struct Object {
     resource: String,
     name: String,
     kv: KeyValue,
-    /// The decoded object, or null if it is encrypted or of an unknown format.
+    /// Only the [`essentials`] of the object.
     fields: Value,
 }
 
@@ -107,6 +124,23 @@ pub(crate) fn revive(
     Ok(past)
 }
 
+/// The fields that a plan depends on, or null if the object is encrypted, of an unknown format or a decompression bomb.
+/// We hold a whole namespace in memory, and a compressed object can be a thousand times as large as its stored value.
+fn essentials(kv: &KeyValue) -> Value {
+    let object = decode(kv);
+    let mut kept = Value::Null;
+    for path in ESSENTIALS {
+        let field = path.iter().fold(&object, |parent, name| &parent[name]);
+        *path.iter().fold(&mut kept, |parent, name| &mut parent[name]) = field.clone();
+    }
+    let is_bomb = kept.to_string().len() > EXPANSION_MAX * (kv.key.len() + kv.value.len());
+    if object.is_null() || is_bomb {
+        Value::Null
+    } else {
+        kept
+    }
+}
+
 fn items(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
@@ -117,7 +151,7 @@ impl Object {
         Some(Object {
             resource: resource.to_owned(),
             name: name.to_owned(),
-            fields: decode(&kv),
+            fields: essentials(&kv),
             kv,
         })
     }
@@ -144,8 +178,7 @@ impl Object {
                     && spec["selector"].is_null()
             }),
             "endpointslices" => {
-                let manager =
-                    self.fields["metadata"]["labels"]["endpointslice.kubernetes.io/managed-by"].as_str();
+                let manager = self.fields["metadata"]["labels"][MANAGED_BY].as_str();
                 self.fields.is_null() || manager.is_some_and(|manager| manager.ends_with("controller.k8s.io"))
             }
             _ => self.owners().iter().any(|owner| owner["kind"] == "Pod"),
@@ -474,7 +507,7 @@ fn service_conflicts(reader: &Reader<'_>, root: &str, objects: &[&Object]) -> Re
     let mut holders = BTreeMap::new();
     for kv in reader.present(keys::under(prefix.as_bytes(), keys::NOW))? {
         let name = String::from_utf8_lossy(&kv.key[prefix.len()..]).into_owned();
-        for allocation in allocations(&decode(&kv)) {
+        for allocation in allocations(&essentials(&kv)) {
             holders.insert(allocation, name.clone());
         }
     }
@@ -562,6 +595,24 @@ mod tests {
         ] {
             assert_eq!(split(path.as_bytes()), expected, "{path}");
         }
+    }
+
+    #[test]
+    fn compressed_objects_stay_small_in_memory() {
+        let fields = |object: Value| {
+            let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+            serde_json::to_writer(&mut encoder, &object).unwrap();
+            let kv = KeyValue {
+                key: "/registry/configmaps/shop/a".into(),
+                value: encoder.finish().unwrap().into(),
+                ..Default::default()
+            };
+            Object::new("/registry/", kv).unwrap().fields
+        };
+        let large = "a".repeat(100_000);
+        let kept = fields(json!({"metadata": {"uid": "1"}, "data": large}));
+        assert!(kept["metadata"]["uid"] == "1" && kept["data"].is_null());
+        assert!(fields(json!({"metadata": {"uid": large}})).is_null());
     }
 
     #[test]

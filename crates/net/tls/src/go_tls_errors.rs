@@ -50,7 +50,10 @@ fn certificate_text(error: &CertificateError) -> String {
         format!("certificate has expired or is not yet valid: current time {now} is {relation} {bound}")
     };
     match error {
-        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+        // The last of these means that a trusted CA has the issuer's name, but another type of key.
+        CertificateError::UnknownIssuer
+        | CertificateError::BadSignature
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
             "certificate signed by unknown authority".to_owned()
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {

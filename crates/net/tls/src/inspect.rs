@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rustls::pki_types::{CertificateDer, UnixTime};
+use x509_parser::asn1_rs::{Oid, oid};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::public_key::PublicKey;
@@ -11,6 +12,13 @@ use crate::certificate::{Use, expiry};
 use crate::error::Error;
 use crate::info::Info;
 use crate::{files, provider, verify};
+
+/// The OIDs of ML-DSA-44, ML-DSA-65 and ML-DSA-87, which are the same for keys and for signatures (RFC 9881).
+const ML_DSA: [Oid<'static>; 3] = [
+    oid!(2.16.840.1.101.3.4.3.17),
+    oid!(2.16.840.1.101.3.4.3.18),
+    oid!(2.16.840.1.101.3.4.3.19),
+];
 
 /// The certificates from a file that loaded successfully.
 #[derive(Debug)]
@@ -93,6 +101,15 @@ impl Inspected {
                 ),
                 _ => None,
             }
+        })
+    }
+
+    /// Whether any of these certificates has an ML-DSA key or signature, which etcd can't use.
+    pub fn uses_ml_dsa(&self) -> bool {
+        parsed(&self.certificates).any(|cert| {
+            [&cert.public_key().algorithm, &cert.signature_algorithm]
+                .iter()
+                .any(|used| ML_DSA.contains(&used.algorithm))
         })
     }
 

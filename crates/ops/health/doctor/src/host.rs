@@ -276,6 +276,8 @@ pub struct CertificateFile {
     pub expiry: Option<i64>,
     /// Whether it comes from `mainstay certs`, which can then renew it.
     pub is_issued_by_mainstay: bool,
+    /// Whether one of its certificates has an ML-DSA key or signature.
+    pub uses_ml_dsa: bool,
     /// Why the file or its private key cannot be used.
     pub error: Option<String>,
     /// Why Mainstay would reject a certificate in this file, although the file itself is readable.

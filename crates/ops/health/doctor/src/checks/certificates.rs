@@ -1,4 +1,4 @@
-//! Checks for certificates that expire soon, don't cover the advertised hosts or can't be loaded.
+//! Checks for certificates that expire soon, don't cover the advertised hosts, can't be loaded or rule out etcd.
 
 use super::{Check, on_hosts, quoted};
 use crate::facts::Member;
@@ -108,6 +108,33 @@ pub(super) const NAME: Check = Check {
                     "lists the names that it covers. Advertise one of those names, or issue a new certificate",
                 )
             })
+        })
+    },
+};
+
+// This is only a note, because a warning would keep an alert firing for a cluster that works as its owner intended.
+pub(super) const ALGORITHM: Check = Check {
+    name: "certificate-algorithm",
+    about: "Reports a note if a certificate uses ML-DSA, because etcd couldn't take over from such a member.",
+    run: |cluster| {
+        on_hosts(cluster, |member, host| {
+            let files = host.certificates.iter().filter(|file| file.uses_ml_dsa);
+            let flags: Vec<String> = files.map(|file| format!("--{}", file.flag)).collect();
+            let finding = (!flags.is_empty()).then(|| {
+                let text = format!(
+                    "{} has ML-DSA certificates in {}. etcd 3.7.5 and older can't use them, so they close the way \
+                     back to etcd.",
+                    member.label(),
+                    flags.join(", ")
+                );
+                Finding::new(Severity::Note, &member.name, text)
+                    .control(Action::Settings, "on its machine, to find the files")
+                    .advise(
+                        "Before you switch to etcd, replace the CA and the certificates with ECDSA or RSA ones. See \
+                         docs/guides/tls.md.",
+                    )
+            });
+            finding.into_iter()
         })
     },
 };

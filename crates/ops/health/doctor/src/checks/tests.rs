@@ -1051,6 +1051,12 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("certificate-name", Severity::Warning, "for https://a:1", |c| {
         host(c).certificates[0].uncovered_urls.push("https://a:1".into())
     }),
+    (
+        "certificate-algorithm",
+        Severity::Note,
+        "in --peer-cert-file.",
+        |c| host(c).certificates[0].uses_ml_dsa = true,
+    ),
     ("certificate-file", Severity::Error, "/p.crt: gone", |c| {
         host(c).certificates[0].error = Some("gone".into())
     }),

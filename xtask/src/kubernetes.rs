@@ -1,60 +1,242 @@
-//! Runs the Kubernetes API server's storage tests against the built binary.
+//! Runs Kubernetes' storage tests and integration tests against the built binary.
 //!
-//! These tests normally embed etcd in their own process. We copy the Go module and replace its test server package with
-//! `interop/kubernetes/testserver`, which starts an external program instead. The only other change is one added
-//! recovery test.
+//! The integration tests start whichever `etcd` is on the `PATH`, so we run them as they are. The storage tests normally
+//! embed etcd in their own process. We copy their Go module, replace its test server with
+//! `interop/kubernetes/testserver`, which starts that `etcd` too, and add one test of `mainstay recover`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::peers::{go, module_folder};
+use crate::go_tests::Runner;
+use crate::peers::{self, go, module_folder};
 use crate::stand_in::StandIn;
 use crate::suites::Options;
-use crate::{interop, root, run, target};
+use crate::{interop, output, root, run, target};
 
-const MODULE: &str = "k8s.io/apiserver";
+const STORAGE_MODULE: &str = "k8s.io/apiserver";
 
 /// The packages that store, cache and serve objects. The last one also tests TLS.
-const PACKAGES: [&str; 4] = [
-    "./pkg/storage/etcd3/...",
-    "./pkg/storage/cacher/...",
-    "./pkg/registry/generic/registry/...",
-    "./pkg/storage/storagebackend/factory/...",
+const STORAGE: Suite = Suite {
+    prefix: "k8s.io/apiserver/pkg/",
+    packages: &[
+        "storage/etcd3/...",
+        "storage/cacher/...",
+        "registry/generic/registry/...",
+        "storage/storagebackend/factory/...",
+    ],
+};
+
+const INTEGRATION: Suite = Suite {
+    prefix: "k8s.io/kubernetes/test/integration/",
+    packages: &[
+        "apiserver/...",
+        "controlplane/...",
+        "garbagecollector",
+        "etcd",
+        "storageversionmigrator",
+    ],
+};
+
+/// The check of linearizability and watches, and that of every resource's keys and formats.
+const QUICK_INTEGRATION: Suite = Suite {
+    packages: &["apiserver/storage", "etcd"],
+    ..INTEGRATION
+};
+
+/// Storage tests whose names begin like this spend most of their time waiting for timeouts. `--quick` skips them.
+const WAITING: [&str; 9] = [
+    "TestConsistencyCheckerDigestMatches",
+    "TestCacherNoLeakWithMultipleWatchers",
+    "TestCacherSend",
+    "TestWaitUntilWatchCacheFresh",
+    "TestBookmark",
+    "TestEmptyWatchEventCache",
+    "TestDispatchEventWillNotBe",
+    "TestGuaranteedUpdateWithTTL",
+    "TestCreateWithTTL",
 ];
 
-/// Tests of the watch cache that spend most of their time waiting for timeouts. `--quick` skips them.
-const WAITING: &str = "^(TestConsistencyCheckerDigestMatches|TestCacher(NoLeakWithMultipleWatchers|Sends?.*)|\
-TestWaitUntilWatchCacheFresh.*|TestBookmark.*|TestEmptyWatchEventCache|TestDispatchEventWillNotBe.*|\
-TestGuaranteedUpdateWithTTL|TestCreateWithTTL)$";
+/// The tests that never run. Each line is `PACKAGE.FUNCTION: REASON`.
+const LEFT_OUT: &str = "interop/kubernetes/left-out";
 
-/// Runs Kubernetes' storage tests against `server`, which may be etcd or Mainstay.
-pub fn run_all(server: &Path, options: &Options) -> Result<(), String> {
-    let mut command = go(&copy_module()?, "test");
-    command
-        .args(PACKAGES)
-        .args(["-count=1", "-timeout=20m", "-vet=off"])
-        // Turn off Go workspaces, so that dependency versions come only from the module's own go.mod.
-        .env("GOWORK", "off");
+/// The time limit of one test. Some start dozens of API servers, one after another.
+const TEST_SECONDS_MAX: u64 = 1800;
+
+/// A set of Go packages with tests.
+struct Suite {
+    /// The common part of their import paths.
+    prefix: &'static str,
+    packages: &'static [&'static str],
+}
+
+/// A test function.
+struct Test {
+    /// Without the suite's prefix.
+    package: String,
+    function: String,
+    /// The directory of the package's sources, in which the test expects to run.
+    folder: PathBuf,
+    program: PathBuf,
+}
+
+/// Runs the storage tests against `server`, which may be etcd or Mainstay.
+pub fn test_storage(server: &Path, options: &Options) -> Result<(), String> {
+    let tests = STORAGE.build(&copy_module()?, options)?;
     if options.build_only {
-        objects()?;
-        return run(command.arg("-exec=true"));
+        return objects().map(drop);
     }
-    if !options.tests.is_empty() {
-        command.arg(format!("-run=^({})$", options.tests.join("|")));
-    } else if options.quick {
-        command.arg(format!("-skip={WAITING}"));
+    run_tests(tests, server, options)?;
+    if is_raft_member(options) && options.tests.is_empty() {
+        test_decoder(options.quick)?;
     }
+    Ok(())
+}
+
+/// Runs the integration tests against `server`, which may be etcd or Mainstay.
+pub fn test_integration(server: &Path, options: &Options) -> Result<(), String> {
+    let suite = if options.quick {
+        QUICK_INTEGRATION
+    } else {
+        INTEGRATION
+    };
+    let tests = suite.build(&root().join("interop/kubernetes"), options)?;
+    if options.build_only {
+        return Ok(());
+    }
+    run_tests(tests, server, options)
+}
+
+fn is_raft_member(options: &Options) -> bool {
+    options.etcd.is_none() && !options.journal
+}
+
+impl Suite {
+    /// Builds the test programs within a Go module, and returns their tests, or those that the command line names.
+    fn build(&self, module: &Path, options: &Options) -> Result<Vec<Test>, String> {
+        let listed = output(
+            go(module, "list").arg("-f={{.ImportPath}} {{.Dir}}").args(
+                self.packages
+                    .iter()
+                    .map(|package| [self.prefix, package].concat()),
+            ),
+        )?;
+        let mut tests = Vec::new();
+        for (import_path, folder) in listed.lines().filter_map(|line| line.split_once(' ')) {
+            let package = import_path.trim_start_matches(self.prefix);
+            let program = peers::directory().join(format!("kubernetes/tests/{package}.test"));
+            let mut chosen =
+                Vec::from_iter(
+                    test_functions(Path::new(folder))?
+                        .into_iter()
+                        .map(|function| Test {
+                            package: package.to_owned(),
+                            function,
+                            folder: folder.into(),
+                            program: program.clone(),
+                        }),
+                );
+            chosen.retain(|test| {
+                options.tests.is_empty() || options.tests.iter().any(|name| test.is_named(name))
+            });
+            // Steps of `verify` run side by side, so they mustn't replace each other's programs.
+            let is_provided = std::env::var_os("MAINSTAY_PEERS").is_some() && !options.build_only;
+            if !chosen.is_empty() && !is_provided {
+                eprintln!("building {} ...", program.display());
+                run(go(module, "test")
+                    .args(["-c", "-vet=off", "-o"])
+                    .arg(program)
+                    .arg(import_path))?;
+            }
+            tests.append(&mut chosen);
+        }
+        match options
+            .tests
+            .iter()
+            .find(|name| !tests.iter().any(|test| test.is_named(name)))
+        {
+            Some(name) => Err(format!("this suite has no test or package named {name}")),
+            None => Ok(tests),
+        }
+    }
+}
+
+/// The test functions in a folder. We read the sources, since a test program starts etcd even to list its tests.
+fn test_functions(folder: &Path) -> Result<Vec<String>, String> {
+    let failed = |error| format!("{}: {error}", folder.display());
+    let mut functions = Vec::new();
+    for entry in fs::read_dir(folder).map_err(failed)? {
+        let path = entry.map_err(failed)?.path();
+        if !path.to_string_lossy().ends_with("_test.go") {
+            continue;
+        }
+        for line in fs::read_to_string(path).map_err(failed)?.lines() {
+            if let Some(declaration) = line.strip_prefix("func ")
+                && let Some((name, _)) = declaration.split_once('(')
+                && name.starts_with("Test")
+                && name != "TestMain"
+            {
+                functions.push(name.to_owned());
+            }
+        }
+    }
+    functions.sort();
+    Ok(functions)
+}
+
+impl Test {
+    fn name(&self) -> String {
+        format!("{}.{}", self.package, self.function)
+    }
+
+    fn is_named(&self, name: &str) -> bool {
+        name == self.package || name == self.function || name == self.name()
+    }
+
+    /// Why this run leaves the test out, if it does. `list` is the text of [`LEFT_OUT`].
+    fn reason_to_leave_out<'a>(&self, list: &'a str, options: &Options) -> Option<&'a str> {
+        if !options.tests.is_empty() {
+            return None;
+        }
+        if options.quick && WAITING.iter().any(|start| self.function.starts_with(start)) {
+            return Some("not in the quick form");
+        }
+        let start = format!("{}: ", self.name());
+        list.lines().find_map(|line| line.strip_prefix(&start))
+    }
+}
+
+fn run_tests(tests: Vec<Test>, server: &Path, options: &Options) -> Result<(), String> {
+    let list = fs::read_to_string(root().join(LEFT_OUT)).map_err(|error| format!("{LEFT_OUT}: {error}"))?;
+    let mut chosen = Vec::new();
+    let mut left_out = Vec::new();
+    for test in tests {
+        match test.reason_to_leave_out(&list, options) {
+            Some(reason) => left_out.push(format!("{}: {reason}", test.name())),
+            None => chosen.push(test),
+        }
+    }
+
     let etcd = StandIn::new(server, options.journal)?;
-    let is_raft_member = options.etcd.is_none() && !options.journal;
-    run(command
-        .env("ETCD_PROGRAM", &etcd.program)
-        .env("ETCD_PROGRAM_CAN_RECOVER", is_raft_member.to_string()))
-    .map_err(|error| format!("Kubernetes' storage tests at {}: {error}", server.display()))?;
-    match is_raft_member && options.tests.is_empty() {
-        true => test_decoder(options.quick),
-        false => Ok(()),
-    }
+    let runner = Runner::new(&options.directory(), options.jobs)?;
+    runner.link("etcd", &etcd.program)?;
+    let results = runner.in_parallel(&chosen, |test| {
+        runner.run(&test.program, &test.name(), TEST_SECONDS_MAX, |command, _| {
+            command
+                .current_dir(&test.folder)
+                // Kubernetes' own scripts switch this check on.
+                .env("KUBE_CACHE_MUTATION_DETECTOR", "true")
+                // With fewer garbage collections, the API servers start sooner.
+                .env("GOGC", "400")
+                // The integration tests would otherwise write to any etcd that they find at the default address.
+                .env("KUBE_INTEGRATION_ETCD_URL", "http://127.0.0.1:0");
+            if is_raft_member(options) {
+                command.env("RECOVERING_PROGRAM", server);
+            }
+            Ok(())
+        })
+    });
+    runner.conclude(&results, &left_out)
 }
 
 /// The module k8s.io/api, which has a sample of every kind of object.
@@ -82,7 +264,7 @@ fn test_decoder(quick: bool) -> Result<(), String> {
 /// rebuilds only what changed.
 fn copy_module() -> Result<PathBuf, String> {
     let ours = root().join("interop/kubernetes");
-    let original = module_folder(&ours, MODULE)?;
+    let original = module_folder(&ours, STORAGE_MODULE)?;
     let copy = target().join("kubernetes");
     let stamp = copy.join("copied-from");
     let wanted = original.display().to_string();
@@ -93,11 +275,21 @@ fn copy_module() -> Result<PathBuf, String> {
         run(Command::new("cp").arg("-r").arg(&original).arg(&copy))?;
         // Go makes the files of modules read-only.
         run(Command::new("chmod").args(["-R", "u+w"]).arg(&copy))?;
+        // With the same Go as our own module, the two share most of their compiled packages.
+        let toolchain = peers::toolchain(&ours).ok_or("interop/kubernetes/go.mod names no toolchain")?;
+        run(peers::go_in(&ours)
+            .args(["mod", "edit", "-toolchain", &toolchain])
+            .arg(copy.join("go.mod")))?;
+        // This only tests the test server that we replace.
+        let _ = fs::remove_file(copy.join("pkg/storage/etcd3/testserver/test_server_test.go"));
         fs::write(&stamp, wanted).map_err(|error| format!("{}: {error}", stamp.display()))?;
     }
     let server = copy.join("pkg/storage/etcd3/testserver/test_server.go");
     if !server.exists() {
-        return Err(format!("{MODULE} no longer has the file {}", server.display()));
+        return Err(format!(
+            "{STORAGE_MODULE} no longer has the file {}",
+            server.display()
+        ));
     }
     for (name, to) in [
         ("testserver/testserver.go", server),

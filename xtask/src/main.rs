@@ -9,6 +9,7 @@ mod bench;
 mod browser;
 mod clients;
 mod fuzz;
+mod go_tests;
 mod interop;
 mod kubernetes;
 mod mutants;

@@ -17,12 +17,13 @@ pub const NEXT_LINE: &str = "3.8";
 /// Old patch releases that kubeadm 1.30 and 1.34 install. Only their servers are built.
 const OF_KUBEADM: [&str; 2] = ["3.5.12", "3.6.5"];
 /// The programs that the interop tests need in their usual form.
-pub const USUAL: [&str; 8] = [
+pub const USUAL: [&str; 9] = [
     CURRENT_LINE,
     "3.6",
     "3.5",
     OF_KUBEADM[0],
     OF_KUBEADM[1],
+    "fake-gcs-server",
     "h2spec",
     "kine",
     "waltool",
@@ -44,7 +45,7 @@ pub struct Options {
     check: bool,
     /// The programs to build
     #[arg(conflicts_with = "check", default_value = CURRENT_LINE)]
-    #[arg(value_parser = PossibleValuesParser::new(USUAL.into_iter().chain(SUITES).chain([NEXT_LINE])))]
+    #[arg(value_parser = PossibleValuesParser::new(USUAL.into_iter().chain(SUITES).chain([NEXT_LINE, "kubernetes", "kwok"])))]
     programs: Vec<String>,
 }
 
@@ -75,12 +76,15 @@ pub fn directory() -> PathBuf {
 fn build(name: &str) -> Result<(), String> {
     let interop = root().join("interop");
     match name {
+        "fake-gcs-server" => go_build(&interop.join(name), name, &["."]),
         "h2spec" => go_build(
             &interop.join(name),
             name,
             &["github.com/summerwind/h2spec/cmd/h2spec"],
         ),
         "kine" => build_kine(),
+        "kubernetes" => go_build(&interop.join(name), "kubernetes/", &["tool"]),
+        "kwok" => go_build(&interop.join(name), name, &["tool"]),
         "waltool" => build_wal_tools(),
         _ if SUITES.contains(&name) => build_suite(name),
         CURRENT_LINE => {
@@ -190,7 +194,7 @@ fn go_build(module: &Path, program: &str, packages: &[&str]) -> Result<(), Strin
 
 /// Prepares `go build` or `go test` in a module. All our builds use the same flags, so that they share Go's cache.
 pub fn go(module: &Path, verb: &str) -> Command {
-    let mut command = Command::new("go");
+    let mut command = go_in(module);
     // Go's tools need less time if they write no debug information, and collect their garbage less often.
     command
         .args([
@@ -199,14 +203,30 @@ pub fn go(module: &Path, verb: &str) -> Command {
             "-ldflags=-w",
             "-buildvcs=false",
         ])
-        .env("GOGC", "400")
-        .current_dir(module);
+        .env("GOGC", "400");
     command
+}
+
+/// Prepares a call of Go in a module. If the module names a toolchain, Go downloads that like any other module.
+pub fn go_in(module: &Path) -> Command {
+    let mut command = Command::new("go");
+    command.current_dir(module).env("GOWORK", "off");
+    if let Some(toolchain) = toolchain(module) {
+        command.env("GOTOOLCHAIN", toolchain);
+    }
+    command
+}
+
+/// The version of Go that a module asks for, such as `go1.27.3`.
+pub fn toolchain(module: &Path) -> Option<String> {
+    let go_mod = fs::read_to_string(module.join("go.mod")).ok()?;
+    let named = go_mod.lines().find_map(|line| line.strip_prefix("toolchain "));
+    named.map(str::to_owned)
 }
 
 /// The directory in which Go keeps a module that the `go.mod` in `within` names. Downloads the module if necessary.
 pub fn module_folder(within: &Path, module: &str) -> Result<PathBuf, String> {
-    let go = |args: &[&str]| output(Command::new("go").args(args).arg(module).current_dir(within));
+    let go = |args: &[&str]| output(go_in(within).args(args).arg(module));
     go(&["mod", "download"])?;
     absolute(Path::new(go(&["list", "-m", "-f", "{{.Dir}}"])?.trim()))
 }

@@ -1,18 +1,14 @@
 //! Runs etcd's own end-to-end suites (`tests/e2e`, `common` and `robustness`) against the built binary. They use etcd's etcdctl
 //! and etcdutl, and see only what those tools and the server print. A "scope" is a list of tests in `interop/suites`.
-//! The scopes `kubernetes` and `clients` take the same options, and have modules of their own.
-//!
-//! Each test runs in its own process, with a time limit and an empty directory. The tests use fixed ports, so to run
-//! them in parallel we give each its own network and process namespaces, where the system allows it.
+//! The scopes for Kubernetes and the client libraries take the same options, and have modules of their own.
 
-use std::collections::{BTreeSet, VecDeque};
-use std::fs;
-use std::io::Read;
+use std::collections::BTreeSet;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::{fs, io};
 
+use crate::go_tests::{Finished, Runner};
 use crate::stand_in::StandIn;
 use crate::verify::SECOND_TRY;
 use crate::{absolute, clients, kubernetes, peers, root, target};
@@ -23,13 +19,6 @@ const TEST_SECONDS_MAX: u64 = 120;
 /// The time limit for tests marked `long`. It is three times the duration of `TestMemberAdd` when run against etcd.
 /// That test starts about a hundred members.
 const LONG_SECONDS_MAX: u64 = 900;
-
-/// How long we let a test program run past its own time limit, so that it can print where it is stuck.
-const GRACE_SECONDS: u64 = 15;
-
-/// An environment variable that tags a run's processes, so that leftovers can be found. It needs the `EXPECT_` prefix,
-/// or the suites wouldn't pass it on to their child processes.
-const MARK: &str = "EXPECT_SUITES_MARK";
 
 /// The tests of this scope need a build with failpoints.
 const FAILPOINTS_SCOPE: &str = "gofail";
@@ -45,19 +34,20 @@ const SKIPPED_ON_A_JOURNAL: &str = include_str!("../../interop/suites/skipped-on
 /// A reason in that list that begins like this doesn't skip its tests, but runs them without additional members.
 const ONE_MEMBER: &str = "runs with one member";
 
-const SCOPES: [&str; 7] = [
+const SCOPES: [&str; 8] = [
     "member",
     "cluster",
     "security",
     FAILPOINTS_SCOPE,
     ROBUSTNESS_SCOPE,
-    "kubernetes",
+    "kubernetes-storage",
+    "kubernetes-integration",
     "clients",
 ];
 
 #[derive(clap::Args)]
 pub struct Options {
-    /// `kubernetes`, `clients`, or one of the lists of etcd's tests in interop/suites
+    /// The suite; the first five are lists of etcd's tests in interop/suites
     #[arg(value_parser = SCOPES)]
     scope: String,
     /// Skip the tests that take long
@@ -74,10 +64,7 @@ pub struct Options {
     pub journal: bool,
     /// Run this many tests at the same time, if the system permits network namespaces
     #[arg(long, default_value_t = std::thread::available_parallelism().map_or(1, usize::from))]
-    jobs: usize,
-    /// Also write the results to this file
-    #[arg(long, value_name = "FILE")]
-    out: Option<PathBuf>,
+    pub jobs: usize,
     /// Keep all output of the started programs in the logs
     #[arg(long)]
     debug: bool,
@@ -86,6 +73,18 @@ pub struct Options {
     pub build_only: bool,
     /// Run only these tests, even if the list skips them
     pub tests: Vec<String>,
+}
+
+impl Options {
+    /// The directory for this run's logs. `verify` runs several scopes at once, and the same scope on several servers.
+    pub fn directory(&self) -> PathBuf {
+        let suffix = match self {
+            Options { etcd: Some(_), .. } => "-on-etcd",
+            Options { journal: true, .. } => "-on-a-journal",
+            _ => "",
+        };
+        target().join(format!("suites/{}{suffix}", self.scope))
+    }
 }
 
 /// One line of a list: `SUITE TEST[/SUBTESTS] [skip|long|race|clock: REASON]`.
@@ -197,8 +196,6 @@ struct Site {
     tests: PathBuf,
     /// The directory of etcd's root module, which has a sample configuration file.
     etcd: PathBuf,
-    /// The directory of etcd, etcdctl and etcdutl.
-    bin: PathBuf,
     /// Keeps PostgreSQL running, if the tests use a journal.
     _server: StandIn,
     /// The path of the etcd binary from the previous release line. If it doesn't exist, the suites leave out their
@@ -206,11 +203,7 @@ struct Site {
     last_release: PathBuf,
     /// The directory of the test programs.
     peers: PathBuf,
-    /// The directory for the logs of failed tests.
-    logs: PathBuf,
-    /// A command that runs a program in its own namespaces.
-    isolation: Option<Vec<String>>,
-    mark: String,
+    runner: Runner,
     debug: bool,
 }
 
@@ -222,7 +215,8 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         None => crate::binary()?,
     };
     match options.scope.as_str() {
-        "kubernetes" => kubernetes::run_all(&server, options),
+        "kubernetes-storage" => kubernetes::test_storage(&server, options),
+        "kubernetes-integration" => kubernetes::test_integration(&server, options),
         "clients" => clients::run_all(&server, options),
         _ => run_list(&server, options),
     }
@@ -252,53 +246,14 @@ fn run_list(server: &Path, options: &Options) -> Result<(), String> {
     if options.build_only {
         return Ok(());
     }
-    for line in &left_out {
-        println!("left out: {line}");
-    }
-    let jobs = if site.isolation.is_some() { options.jobs } else { 1 };
-    let started = Instant::now();
-    let mut results = in_parallel(&site, &tests, jobs);
-    for result in &mut results {
-        if result.outcome.is_bad() && [Kind::Clock, Kind::Race].contains(&result.test.kind) {
-            println!("{SECOND_TRY}{}", result.test.name);
-            *result = site.run_test(&result.test, jobs);
-            println!("{}", result.line());
+    let mut results = site.runner.in_parallel(&tests, |test| site.run_test(test));
+    for (test, result) in tests.iter().zip(&mut results) {
+        if result.has_failed() && [Kind::Clock, Kind::Race].contains(&test.kind) {
+            println!("{SECOND_TRY}{}", test.name);
+            *result = site.run_test(test);
         }
     }
-    finish(&site, &results, options, started.elapsed())
-}
-
-fn finish(site: &Site, results: &[Finished], options: &Options, took: Duration) -> Result<(), String> {
-    let count = |outcome| results.iter().filter(|result| result.outcome == outcome).count();
-    let summary = format!(
-        "# scope {}: {} tests, {} pass, {} skip themselves, {} fail, {} take too long; {:.0} s",
-        options.scope,
-        results.len(),
-        count(Outcome::Pass),
-        count(Outcome::Skip),
-        count(Outcome::Fail),
-        count(Outcome::TimedOut),
-        took.as_secs_f64()
-    );
-    println!("{summary}");
-    if let Some(out) = &options.out {
-        let mut table: Vec<String> = results.iter().map(Finished::line).collect();
-        table.push(summary + "\n");
-        fs::write(out, table.join("\n")).map_err(|error| format!("{}: {error}", out.display()))?;
-    }
-    let bad: Vec<&str> = results
-        .iter()
-        .filter(|result| result.outcome.is_bad())
-        .map(|result| result.test.name.as_str())
-        .collect();
-    if bad.is_empty() {
-        return Ok(());
-    }
-    Err(format!(
-        "failed: {}; logs in {}",
-        bad.join(" "),
-        site.logs.display()
-    ))
+    site.runner.conclude(&results, &left_out)
 }
 
 /// Writes a script that runs `program` through `interop/suites/without-failpoints`, and returns the script's path.
@@ -321,16 +276,9 @@ fn prepare(server: &Path, options: &Options, tests: &[Test]) -> Result<Site, Str
     programs.insert(peers::CURRENT_LINE);
     let peers = peers::provide(&Vec::from_iter(programs))?;
     let server = StandIn::new(server, options.journal)?;
-    // `verify` runs several scopes at once, and the same scope with and without a journal.
-    let suffix = if options.journal { "-on-a-journal" } else { "" };
-    let work = target().join(format!("suites/{}{suffix}", options.scope));
-    let (bin, logs) = (work.join("bin"), work.join("logs"));
-    let _ = fs::remove_dir_all(&work);
-    for folder in [&bin, &logs] {
-        fs::create_dir_all(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    }
+    let runner = Runner::new(&options.directory(), options.jobs)?;
     let wrap = |name: &str, program: PathBuf| match options.scope == ROBUSTNESS_SCOPE {
-        true => without_failpoints(&program, bin.join(name)),
+        true => without_failpoints(&program, runner.bin.join(name)),
         false => Ok(program),
     };
     let last_release = match &options.last_release {
@@ -345,24 +293,16 @@ fn prepare(server: &Path, options: &Options, tests: &[Test]) -> Result<Site, Str
         ("etcdctl", peers.join("3.7/etcdctl")),
         ("etcdutl", peers.join("3.7/etcdutl")),
     ] {
-        let link = bin.join(name);
-        std::os::unix::fs::symlink(program, &link).map_err(|error| format!("{}: {error}", link.display()))?;
+        runner.link(name, &program)?;
     }
     let module = root().join("interop/suites");
-    let isolation = isolation();
-    if isolation.is_none() {
-        eprintln!("the system permits no network namespaces, so one test runs at a time");
-    }
     Ok(Site {
         tests: peers::module_folder(&module, "go.etcd.io/etcd/tests/v3")?,
         etcd: peers::module_folder(&module, "go.etcd.io/etcd/v3")?,
-        bin,
         _server: server,
         last_release,
         peers,
-        logs,
-        isolation,
-        mark: format!("{}", std::process::id()),
+        runner,
         debug: options.debug,
     })
 }
@@ -371,12 +311,13 @@ fn prepare(server: &Path, options: &Options, tests: &[Test]) -> Result<Site, Str
 fn check_names(site: &Site, tests: &[Test]) -> Result<(), String> {
     let suites: BTreeSet<&str> = tests.iter().map(|test| test.suite.as_str()).collect();
     for suite in suites {
-        let scratch = Scratch::new(site, &format!("list-{suite}"))?;
+        let failed = |error| format!("{suite}: {error}");
+        let scratch = tempfile::tempdir().map_err(failed)?;
         let output = Command::new(site.peers.join(format!("{suite}.test")))
             .args(["-test.list", "^Test"])
-            .current_dir(scratch.lay_out(site, suite)?)
+            .current_dir(site.lay_out(scratch.path(), suite).map_err(failed)?)
             .output()
-            .map_err(|error| format!("{suite}: {error}"))?;
+            .map_err(failed)?;
         let known = String::from_utf8_lossy(&output.stdout).into_owned();
         let known: BTreeSet<&str> = known.lines().map(str::trim).collect();
         let lost: Vec<&str> = tests
@@ -391,92 +332,6 @@ fn check_names(site: &Site, tests: &[Test]) -> Result<(), String> {
     Ok(())
 }
 
-/// A command prefix that runs a program in its own network and process namespaces, if the system allows it.
-///
-/// The namespace gets the address 8.8.8.8, because `TestEtcdPeerLocalAddr` finds the machine's address by looking up
-/// its route to 8.8.8.8. We avoid a default route so that DNS queries fail at once instead of timing out, since Go's
-/// gRPC looks up service records even for localhost.
-fn isolation() -> Option<Vec<String>> {
-    let script = "ip link set lo up && ip addr add 8.8.8.8/32 dev lo && exec \"$@\"";
-    let alone = ["--net", "--pid", "--fork", "--kill-child", "--mount-proc"];
-    [&[][..], &["--map-root-user"][..]]
-        .into_iter()
-        .find_map(|rights| {
-            let words: Vec<String> = ["unshare"]
-                .iter()
-                .chain(rights)
-                .chain(&alone)
-                .chain(&["sh", "-c", script, "sh"])
-                .map(ToString::to_string)
-                .collect();
-            let works = Command::new(&words[0])
-                .args(&words[1..])
-                .arg("true")
-                .stdout(Stdio::null())
-                .stderr(Stdio::null())
-                .status()
-                .is_ok_and(|status| status.success());
-            works.then_some(words)
-        })
-}
-
-/// How a test ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
-    Pass,
-    Skip,
-    Fail,
-    TimedOut,
-}
-
-impl Outcome {
-    fn is_bad(self) -> bool {
-        matches!(self, Outcome::Fail | Outcome::TimedOut)
-    }
-}
-
-struct Finished {
-    test: Test,
-    outcome: Outcome,
-    seconds: f64,
-}
-
-impl Finished {
-    fn line(&self) -> String {
-        let word = match self.outcome {
-            Outcome::Pass => "PASS",
-            Outcome::Skip => "SKIP",
-            Outcome::Fail => "FAIL",
-            Outcome::TimedOut => "TIMEOUT",
-        };
-        format!("{} {word} {:.1}", self.test.name, self.seconds)
-    }
-}
-
-fn in_parallel(site: &Site, tests: &[Test], jobs: usize) -> Vec<Finished> {
-    let queue: Mutex<VecDeque<(usize, &Test)>> = Mutex::new(tests.iter().enumerate().collect());
-    let done: Mutex<Vec<(usize, Finished)>> = Mutex::new(Vec::new());
-    std::thread::scope(|scope| {
-        for job in 0..jobs.max(1) {
-            let (queue, done) = (&queue, &done);
-            scope.spawn(move || {
-                loop {
-                    let next = queue.lock().ok().and_then(|mut queue| queue.pop_front());
-                    let Some((number, test)) = next else { return };
-                    let result = site.run_test(test, job);
-                    println!("{}", result.line());
-                    if let Ok(mut done) = done.lock() {
-                        done.push((number, result));
-                    }
-                }
-            });
-        }
-    });
-    let mut done = done.into_inner().unwrap_or_default();
-    done.sort_by_key(|(number, _)| *number);
-    done.into_iter().map(|(_, result)| result).collect()
-}
-
 impl Test {
     /// The time limit in seconds.
     fn seconds_max(&self) -> u64 {
@@ -488,222 +343,51 @@ impl Test {
 }
 
 impl Site {
-    fn run_test(&self, test: &Test, job: usize) -> Finished {
-        let started = Instant::now();
-        let (outcome, log) = match self.try_test(test, job) {
-            Ok((ended, log)) => (result_of(&test.name, ended, &log), log),
-            Err(error) => (Outcome::Fail, error),
-        };
-        if outcome.is_bad() {
-            let path = self.logs.join(format!("{}.log", test.name));
-            if let Err(error) = fs::write(&path, log) {
-                eprintln!("{}: {error}", path.display());
-            }
-        }
-        Finished {
-            test: test.clone(),
-            outcome,
-            seconds: started.elapsed().as_secs_f64(),
-        }
-    }
-
-    /// Runs a test once. Returns whether its process succeeded (`None` if it was killed), and its output.
-    fn try_test(&self, test: &Test, job: usize) -> Result<(Option<bool>, String), String> {
-        let scratch = Scratch::new(self, &job.to_string())?;
-        let folder = scratch.lay_out(self, &test.suite)?;
+    fn run_test(&self, test: &Test) -> Finished {
         let program = self.peers.join(format!("{}.test", test.suite));
-        let mut command = match &self.isolation {
-            Some(words) => {
-                let mut command = Command::new(&words[0]);
-                command.args(&words[1..]).arg(program);
+        self.runner
+            .run(&program, &test.name, test.seconds_max(), |command, scratch| {
                 command
-            }
-            None => Command::new(program),
-        };
-        let foreign = ["ETCD_", "ETCDCTL_", "EXPECT_", "GOFAIL_"];
-        for (name, _) in std::env::vars() {
-            if foreign.iter().any(|prefix| name.starts_with(prefix)) {
-                command.env_remove(name);
-            }
-        }
-        let log = scratch.0.join("log");
-        let file = fs::File::create(&log).map_err(|error| format!("{}: {error}", log.display()))?;
-        command
-            .arg(format!("-test.run=^{}$/{}", test.name, test.subtests))
-            .args(["-test.v", "-test.count=1"])
-            .arg(format!("-test.timeout={}s", test.seconds_max()))
-            .arg("-bin-dir")
-            .arg(&self.bin)
-            .arg("-bin-last-release")
-            .arg(&self.last_release)
-            .arg("-cert-dir")
-            .arg(self.tests.join("fixtures"))
-            .env("TMPDIR", scratch.0.join("tmp"))
-            .env("HOME", scratch.0.join("home"))
-            // The suites expect a new binary to raise the cluster version. Mainstay would otherwise keep following the
-            // cluster's existing version.
-            .env("ETCD_EMULATED_VERSION", "3.7")
-            .env(MARK, format!("{}-{job}", self.mark))
-            .current_dir(folder)
-            .stdin(Stdio::null())
-            .stdout(file.try_clone().map_err(|error| error.to_string())?)
-            .stderr(file);
-        if skipped_on_a_journal().any(|(name, reason)| name == test.name && reason.starts_with(ONE_MEMBER)) {
-            command.env("EXPECT_ONE_MEMBER", "true");
-        }
-        if test.name == EDITS_THE_DATA_FILE {
-            command.env("ETCD_BACKEND_BATCH_INTERVAL", "10ms");
-        }
-        if self.debug {
-            command.env("EXPECT_DEBUG", "1");
-        }
-        let mut child = command.spawn().map_err(|error| format!("{command:?}: {error}"))?;
-        let ended = wait(
-            &mut child,
-            Duration::from_secs(test.seconds_max() + GRACE_SECONDS),
-        );
-        self.sweep(job);
-        let mut bytes = Vec::new();
-        fs::File::open(&log)
-            .and_then(|mut file| file.read_to_end(&mut bytes))
-            .map_err(|error| format!("{}: {error}", log.display()))?;
-        Ok((ended, String::from_utf8_lossy(&bytes).into_owned()))
-    }
-
-    /// Kills any processes that a test left behind. This only matters when the test didn't run in its own PID
-    /// namespace.
-    fn sweep(&self, job: usize) {
-        let wanted = format!("{MARK}={}-{job}", self.mark);
-        let Ok(processes) = fs::read_dir("/proc") else {
-            return;
-        };
-        for process in processes.flatten() {
-            let environment = fs::read(process.path().join("environ")).unwrap_or_default();
-            let ours = environment
-                .split(|byte| *byte == 0)
-                .any(|setting| setting == wanted.as_bytes());
-            if ours {
-                let id = process.file_name();
-                let _ = Command::new("kill").arg("-KILL").arg(id).status();
-            }
-        }
-    }
-}
-
-/// Waits for the process to exit, and returns whether it succeeded. If it is still running after `limit`, kills it and
-/// returns `None`.
-fn wait(child: &mut Child, limit: Duration) -> Option<bool> {
-    let deadline = Instant::now() + limit;
-    while Instant::now() < deadline {
-        if let Ok(Some(status)) = child.try_wait() {
-            return Some(status.success());
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let _ = child.kill();
-    let _ = child.wait();
-    None
-}
-
-/// The directory of one test. Dropping it removes the directory.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn new(site: &Site, name: &str) -> Result<Scratch, String> {
-        // Keep the directory name short, because the tests create Unix sockets in it and socket paths have a length
-        // limit.
-        let folder = std::env::temp_dir().join(format!("es{}-{name}", site.mark));
-        fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-        Ok(Scratch(folder))
+                    .arg(format!("-test.run=^{}$/{}", test.name, test.subtests))
+                    .arg("-bin-dir")
+                    .arg(&self.runner.bin)
+                    .arg("-bin-last-release")
+                    .arg(&self.last_release)
+                    .arg("-cert-dir")
+                    .arg(self.tests.join("fixtures"))
+                    // The suites expect a new binary to raise the cluster version. Mainstay would otherwise keep following
+                    // the cluster's existing version.
+                    .env("ETCD_EMULATED_VERSION", "3.7")
+                    .current_dir(self.lay_out(scratch, &test.suite)?);
+                if skipped_on_a_journal()
+                    .any(|(name, reason)| name == test.name && reason.starts_with(ONE_MEMBER))
+                {
+                    command.env("EXPECT_ONE_MEMBER", "true");
+                }
+                if test.name == EDITS_THE_DATA_FILE {
+                    command.env("ETCD_BACKEND_BATCH_INTERVAL", "10ms");
+                }
+                if self.debug {
+                    command.env("EXPECT_DEBUG", "1");
+                }
+                Ok(())
+            })
     }
 
     /// Creates the parts of etcd's source tree that the tests use. Returns the directory to start in.
-    fn lay_out(&self, site: &Site, suite: &str) -> Result<PathBuf, String> {
-        let start = self.0.join("etcd/tests").join(suite);
-        let make = || -> std::io::Result<()> {
-            for folder in [&start, &self.0.join("tmp"), &self.0.join("home")] {
-                fs::create_dir_all(folder)?;
-            }
-            let sample = "etcd.conf.yml.sample";
-            std::os::unix::fs::symlink(site.etcd.join(sample), self.0.join("etcd").join(sample))?;
-            std::os::unix::fs::symlink(site.tests.join("fixtures"), self.0.join("etcd/tests/fixtures"))
-        };
-        make().map_err(|error| format!("{}: {error}", start.display()))?;
+    fn lay_out(&self, scratch: &Path, suite: &str) -> io::Result<PathBuf> {
+        let start = scratch.join("etcd/tests").join(suite);
+        fs::create_dir_all(&start)?;
+        let sample = "etcd.conf.yml.sample";
+        symlink(self.etcd.join(sample), scratch.join("etcd").join(sample))?;
+        symlink(self.tests.join("fixtures"), scratch.join("etcd/tests/fixtures"))?;
         Ok(start)
     }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
-}
-
-/// Decides from the output of a test program how the test ended.
-fn result_of(name: &str, ended: Option<bool>, log: &str) -> Outcome {
-    if ended.is_none() || log.contains("\npanic: test timed out after") {
-        return Outcome::TimedOut;
-    }
-    let verdicts: Vec<(&str, &str)> = log.lines().filter_map(verdict).collect();
-    let top = verdicts.iter().find(|(_, of)| *of == name).map(|(word, _)| *word);
-    let mut parts = verdicts.iter().filter(|(_, of)| *of != name).peekable();
-    // If all subtests were skipped, the test has checked nothing, although Go reports a success.
-    let nothing_ran = parts.peek().is_some() && parts.all(|(word, _)| *word == "SKIP");
-    // Ignore failures of the suite's goroutine leak check, which runs when the test process exits. Some tests stop a
-    // program without waiting for it, and so leave a goroutine behind briefly. etcd's own runs rarely notice, because
-    // many tests share one process, but we run each test in its own process.
-    let leak = "\nPASS\nUnexpected goroutines running after all test(s).";
-    match top {
-        Some("PASS" | "SKIP") if ended != Some(true) && !log.contains(leak) => Outcome::Fail,
-        Some("PASS") if !nothing_ran => Outcome::Pass,
-        Some("PASS" | "SKIP") => Outcome::Skip,
-        _ => Outcome::Fail,
-    }
-}
-
-/// Splits a line such as `    --- PASS: TestA/part (0.10s)` into the result and the name.
-fn verdict(line: &str) -> Option<(&str, &str)> {
-    let (word, rest) = line.trim_start().strip_prefix("--- ")?.split_once(": ")?;
-    let (name, _) = rest.split_once(" (")?;
-    ["PASS", "FAIL", "SKIP"].contains(&word).then_some((word, name))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn results_are_parsed() {
-        let check =
-            |log: &str, ended, expected| assert_eq!(result_of("TestA", ended, log), expected, "{log}");
-        let pass = "=== RUN TestA\n--- PASS: TestA (0.10s)\nPASS\n";
-        check(pass, Some(true), Outcome::Pass);
-        check(pass, Some(false), Outcome::Fail);
-        check(pass, None, Outcome::TimedOut);
-        check("PASS\n", Some(true), Outcome::Fail);
-        check("--- FAIL: TestA (0.1s)\n", Some(false), Outcome::Fail);
-        check("--- SKIP: TestA (0.1s)\nPASS\n", Some(true), Outcome::Skip);
-        check(
-            "--- PASS: TestA (0.1s)\n    --- SKIP: TestA/b (0.0s)\n",
-            Some(true),
-            Outcome::Skip,
-        );
-        check(
-            "--- PASS: TestA (0.1s)\n    --- SKIP: TestA/b (0.0s)\n    --- PASS: TestA/c (0.0s)\n",
-            Some(true),
-            Outcome::Pass,
-        );
-        check(
-            "--- PASS: TestA (0.1s)\nPASS\nUnexpected goroutines running after all test(s).\n",
-            Some(false),
-            Outcome::Pass,
-        );
-        check(
-            "x\npanic: test timed out after 5m0s\n",
-            Some(false),
-            Outcome::TimedOut,
-        );
-    }
 
     #[test]
     fn lists_are_parsed() {

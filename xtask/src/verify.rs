@@ -30,6 +30,9 @@ use step::{Run, Step, Tool};
 /// A step prints a line that begins like this for each test that it has repeated after a failure.
 pub const SECOND_TRY: &str = "second try: ";
 
+/// A step prints a line that begins like this for each figure that belongs in the table of results.
+pub const RESULT: &str = "result: ";
+
 /// How often we look whether a job has ended.
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
@@ -122,7 +125,7 @@ fn list(steps: &[&Step], records: &Records) -> Result<(), String> {
     for step in steps {
         let has_passed = records.pass(step, &records.key(step)?).is_some();
         println!(
-            "{:26} {:7} {}",
+            "{:30} {:7} {}",
             step.name,
             if has_passed { "passed" } else { "" },
             step.about
@@ -223,12 +226,15 @@ impl Verification {
 
     /// Records and reports how a step has ended.
     fn conclude(&mut self, due: &Due<'_>, end: job::End) -> Result<(), String> {
-        let outcome = if self.records.key(due.step)? != due.key {
-            // The step may have seen a mixture of two versions, so its result says nothing about either.
-            Outcome::Skipped("its inputs changed during the run".to_owned())
-        } else if end.failure.is_some() {
-            self.records.add_failure(&due.key)?;
+        // After an edit, the step may have seen a mixture of two versions, so we record its result for neither.
+        let was_edited = self.records.key(due.step)? != due.key;
+        let outcome = if end.failure.is_some() {
+            if !was_edited {
+                self.records.add_failure(&due.key)?;
+            }
             Outcome::Failed(end)
+        } else if was_edited {
+            Outcome::Skipped("its inputs changed during the run".to_owned())
         } else {
             let pass = Pass::new(&end, self.records.failures(&due.key));
             self.records.add_pass(&due.key, &pass)?;

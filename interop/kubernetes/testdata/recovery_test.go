@@ -1,4 +1,4 @@
-// `cargo xtask suites kubernetes` copies this file into the package etcd3, whose test functions it uses.
+// `cargo xtask suites kubernetes-storage` copies this file into the package etcd3, whose test functions it uses.
 
 package etcd3
 

@@ -1,6 +1,5 @@
-// Package testserver replaces the package of the same name in k8s.io/apiserver. It has the same two functions, but
-// runs the program in ETCD_PROGRAM instead of a server inside the test process. `cargo xtask suites kubernetes` copies it
-// into the module.
+// Package testserver replaces the package of the same name in k8s.io/apiserver. It runs the etcd on the PATH instead of
+// a server inside the test process. `cargo xtask suites kubernetes-storage` copies it into the module.
 package testserver
 
 import (
@@ -35,9 +34,19 @@ const (
 	startsMax = 5
 )
 
-// NewTestConfig returns the configuration of a member with free ports and an empty directory. The server gets only
+// T is what we need of a test.
+type T interface {
+	zaptest.TestingT
+	Cleanup(func())
+	Error(...any)
+	Fatal(...any)
+	Helper()
+	TempDir() string
+}
+
+// newConfig returns the configuration of a member with free ports and an empty directory. The server gets only
 // the fields that the storage tests change, see arguments.
-func NewTestConfig(t testing.TB) *embed.Config {
+func newConfig(t T) *embed.Config {
 	cfg := embed.NewConfig()
 	cfg.UnsafeNoFsync = true
 	cfg.Dir = t.TempDir()
@@ -51,11 +60,12 @@ func NewTestConfig(t testing.TB) *embed.Config {
 }
 
 // RunEtcd starts the program and stops it at the end of the test. It returns a client that records the requests of
-// the test, as the original does. Without a configuration, it uses a new one.
-func RunEtcd(t testing.TB, cfg *embed.Config) *kubernetes.Client {
+// the test, as the original does.
+func RunEtcd(t T, changes ...func(*embed.Config)) *kubernetes.Client {
 	t.Helper()
-	if cfg == nil {
-		cfg = NewTestConfig(t)
+	cfg := newConfig(t)
+	for _, change := range changes {
+		change(cfg)
 	}
 	client, _ := run(t, cfg)
 	return client
@@ -64,8 +74,8 @@ func RunEtcd(t testing.TB, cfg *embed.Config) *kubernetes.Client {
 // RunRecoverable is like RunEtcd, but skips the test unless the program is Mainstay. save takes a snapshot, and goBack
 // recovers the cluster from it.
 func RunRecoverable(t testing.TB) (client *kubernetes.Client, save func() (goBack func())) {
-	program := os.Getenv("ETCD_PROGRAM")
-	if os.Getenv("ETCD_PROGRAM_CAN_RECOVER") != "true" {
+	program := os.Getenv("RECOVERING_PROGRAM")
+	if program == "" {
 		t.Skip("only Mainstay with Raft has the command recover")
 	}
 	command := func(args ...string) {
@@ -73,7 +83,7 @@ func RunRecoverable(t testing.TB) (client *kubernetes.Client, save func() (goBac
 			t.Fatalf("%v: %v: %s", args, err, output)
 		}
 	}
-	cfg, snapshot := NewTestConfig(t), t.TempDir()+"/snapshot"
+	cfg, snapshot := newConfig(t), t.TempDir()+"/snapshot"
 	client, whileStopped := run(t, cfg)
 	return client, func() func() {
 		command("ctl", "--endpoints="+client.Endpoints()[0], "snapshot", "save", snapshot)
@@ -89,7 +99,7 @@ func RunRecoverable(t testing.TB) (client *kubernetes.Client, save func() (goBac
 }
 
 // run also returns a function that stops the server, does some work, and starts it again.
-func run(t testing.TB, cfg *embed.Config) (*kubernetes.Client, func(work func())) {
+func run(t T, cfg *embed.Config) (*kubernetes.Client, func(work func())) {
 	server, err := start(cfg)
 	for attempt := 1; errors.Is(err, errPortTaken) && attempt < startsMax; attempt++ {
 		if err = choosePorts(cfg); err == nil {
@@ -118,6 +128,7 @@ func run(t testing.TB, cfg *embed.Config) (*kubernetes.Client, func(work func())
 	if err != nil {
 		t.Fatal(err)
 	}
+	t.Cleanup(func() { client.Close() })
 	recorder := storagetesting.NewKubernetesRecorder(client.Kubernetes)
 	client.KV = storagetesting.NewKVRecorder(client.KV, recorder)
 	client.Kubernetes = recorder
@@ -197,17 +208,8 @@ type server struct {
 
 // start returns a server that is ready to serve clients.
 func start(cfg *embed.Config) (*server, error) {
-	program := os.Getenv("ETCD_PROGRAM")
-	if program == "" {
-		return nil, errors.New("ETCD_PROGRAM does not name the server to test")
-	}
+	const program = "etcd"
 	s := &server{command: exec.Command(program, arguments(cfg)...), ended: make(chan struct{})}
-	// Variables for another server must not configure this one.
-	for _, setting := range os.Environ() {
-		if !strings.HasPrefix(setting, "ETCD_") {
-			s.command.Env = append(s.command.Env, setting)
-		}
-	}
 	reader, writer, err := os.Pipe()
 	if err != nil {
 		return nil, err

@@ -6,9 +6,12 @@
 #   PROFILE, BUILT   the Cargo profile of that server, and the directory of the programs that were built with it
 #   TARGET           Cargo's target directory
 set -euo pipefail
-export PATH=$PATH:/usr/sbin:${TARGET:-}/tools/bin:${TARGET:-}/tools/prometheus/usr/bin
+export PATH=${TARGET:-}/peers/kubernetes:$PATH:/usr/sbin:${TARGET:-}/tools/bin:${TARGET:-}/tools/prometheus/usr/bin
 
 xtask() { "$XTASK" "$@"; }
+
+# Runs a suite on etcd instead of Mainstay.
+on_etcd() { xtask suites --etcd "$MAINSTAY_PEERS/3.7/etcd" "$@"; }
 
 # A member's own background threads have the lowest normal priority, so a mere `nice` would starve them.
 idle_words() { if chrt --idle 0 true 2>/dev/null; then echo chrt --idle 0; else echo nice -n 19; fi; }

@@ -1,7 +1,7 @@
 //! Remembers how each step has ended for which inputs.
 //!
 //! There is one file for each [`Key`], and it gets a line for each attempt. A line is either `failed`, or `passed`
-//! followed by the seconds and the caveats, with tabs between them. An attempt that was interrupted leaves no line.
+//! followed by the seconds and the notes, with tabs between them. An attempt that was interrupted leaves no line.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
-use super::SECOND_TRY;
 use super::job::{End, LIBRARY};
 use super::step::{Files, Step};
+use super::{RESULT, SECOND_TRY};
 use crate::output;
 
 /// A step prints a line that begins like this for each part of it that can't run on this machine.
@@ -37,32 +37,39 @@ pub struct Key(String);
 #[derive(Debug)]
 pub struct Pass {
     pub took: Duration,
-    /// What was skipped, and what only passed on a second try.
-    pub caveats: Vec<String>,
+    /// The step's figures, what was skipped, and what only passed on a second try.
+    pub notes: Vec<String>,
 }
 
 impl Pass {
     /// `failures` is the number of earlier attempts that have failed with the same inputs.
     pub fn new(end: &End, failures: usize) -> Pass {
         let output = end.output();
-        let lines = output
-            .lines()
-            .filter(|line| line.starts_with(SECOND_TRY) || line.starts_with(SKIPPED));
-        let mut caveats = BTreeSet::from_iter(lines.map(|line| line.replace('\t', " ")));
+        let lines = output.lines().filter(|line| {
+            [RESULT, SECOND_TRY, SKIPPED]
+                .iter()
+                .any(|start| line.starts_with(start))
+        });
+        let mut notes = BTreeSet::from_iter(lines.map(|line| line.replace('\t', " ")));
         if failures > 0 {
-            caveats.insert(format!(
+            notes.insert(format!(
                 "{SECOND_TRY}the whole step, which has failed {failures}× with the same inputs"
             ));
         }
         Pass {
             took: end.took,
-            caveats: Vec::from_iter(caveats),
+            notes: Vec::from_iter(notes),
         }
+    }
+
+    /// Whether everything ran, and passed at the first try.
+    pub fn is_flawless(&self) -> bool {
+        self.notes.iter().all(|note| note.starts_with(RESULT))
     }
 
     /// The result in a few words.
     pub fn summary(&self) -> &'static str {
-        let has = |kind: &str| self.caveats.iter().any(|caveat| caveat.starts_with(kind));
+        let has = |kind: &str| self.notes.iter().any(|note| note.starts_with(kind));
         if has(SECOND_TRY) {
             "passed on a retry"
         } else if has(SKIPPED) {
@@ -152,7 +159,7 @@ impl Records {
         let mut fields = text.lines().last()?.strip_prefix("passed\t")?.split('\t');
         Some(Pass {
             took: Duration::from_secs(fields.next()?.parse().ok()?),
-            caveats: fields.map(str::to_owned).collect(),
+            notes: fields.map(str::to_owned).collect(),
         })
     }
 
@@ -167,7 +174,7 @@ impl Records {
 
     pub fn add_pass(&self, key: &Key, pass: &Pass) -> Result<(), String> {
         let mut fields = vec!["passed".to_owned(), pass.took.as_secs().to_string()];
-        fields.extend_from_slice(&pass.caveats);
+        fields.extend_from_slice(&pass.notes);
         self.append(key, &fields.join("\t"))
     }
 

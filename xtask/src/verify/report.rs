@@ -81,7 +81,7 @@ impl Report {
 
     /// Prints the table. Fails if a step has failed or was skipped.
     pub fn finish(&self, steps: &[&Step]) -> Result<(), String> {
-        println!("\n{:26} {:17} {:>7}", "step", "result", "time");
+        println!("\n{:30} {:17} {:>7}", "step", "result", "time");
         self.rows(steps).iter().for_each(|row| println!("{row}"));
         println!(
             "\nThis run took {}, of which {} went into installing tools, and {} into building Mainstay.",
@@ -106,11 +106,11 @@ impl Outcome {
     fn row(&self, name: &str) -> String {
         let (result, colour, took, notes) = match self {
             Outcome::Passed(pass) | Outcome::Remembered(pass) => {
-                let mut notes = pass.caveats.clone();
+                let mut notes = pass.notes.clone();
                 if matches!(self, Outcome::Remembered(_)) {
                     notes.insert(0, "in an earlier run".to_owned());
                 }
-                let colour = if pass.caveats.is_empty() { GREEN } else { YELLOW };
+                let colour = if pass.is_flawless() { GREEN } else { YELLOW };
                 (pass.summary(), colour, clock(pass.took), notes.join("; "))
             }
             Outcome::Failed(end) => {
@@ -124,7 +124,7 @@ impl Outcome {
             Outcome::Skipped(reason) => ("SKIPPED", RED, String::new(), reason.clone()),
         };
         let row = format!(
-            "{name:26} {} {took:>7}  {notes}",
+            "{name:30} {} {took:>7}  {notes}",
             paint(&format!("{result:17}"), colour)
         );
         row.trim_end().to_owned()

@@ -34,6 +34,7 @@ const UTILITIES: Tool = Tool {
         need ip iproute2
         need curl curl
         need jq jq
+        need /usr/bin/time time
         need openssl openssl
         need python3 python3",
 };
@@ -78,14 +79,11 @@ const BROWSER: Tool = Tool {
         [ -n "${MAINSTAY_BROWSER:-}" ] || command -v chromium google-chrome ||
             need chromium-headless-shell chromium-headless-shell fonts-dejavu-core"#,
 };
-const API_SERVER: Tool = Tool {
-    name: "kube-apiserver",
+const FIREFOX: Tool = Tool {
+    name: "firefox",
     stage: Installed,
     inputs: &[],
-    script: "
-        need_conda kube-apiserver kubernetes-server=1.34.3
-        need_conda kube-controller-manager kubernetes-server=1.34.3
-        need_conda kubectl kubernetes-client=1.34.3",
+    script: "need npm npm; need firefox-esr firefox-esr fonts-dejavu-core",
 };
 const TRAEFIK_AND_COREDNS: Tool = Tool {
     name: "traefik-and-coredns",
@@ -168,8 +166,8 @@ const LAST_ETCD: Tool = Tool {
 const OTHER_PEERS: Tool = Tool {
     name: "other-peers",
     stage: Outside,
-    inputs: &["interop/peers interop/h2spec interop/kine"],
-    script: "build_peers 3.6 3.5 3.5.12 3.6.5 h2spec kine waltool",
+    inputs: &["interop/peers interop/fake-gcs-server interop/h2spec interop/kine"],
+    script: "build_peers 3.6 3.5 3.5.12 3.6.5 fake-gcs-server h2spec kine waltool",
 };
 const NEXT_ETCD: Tool = Tool {
     name: "etcd-3.8",
@@ -189,11 +187,27 @@ const ROBUSTNESS_SUITE: Tool = Tool {
     inputs: &[RUNNERS, "interop/suites"],
     script: "build_peers robustness",
 };
-const KUBERNETES_SUITE: Tool = Tool {
-    name: "kubernetes-suite",
+const API_SERVER: Tool = Tool {
+    name: "kube-apiserver",
+    stage: Outside,
+    inputs: &["interop/kubernetes/go.mod"],
+    script: "build_peers kubernetes",
+};
+const STORAGE_TESTS: Tool = Tool {
+    name: "kubernetes-storage",
     stage: Outside,
     inputs: &[RUNNERS, "interop/kubernetes interop/etcd-on-a-journal"],
-    script: "xtask suites kubernetes --build-only",
+    script: "xtask suites kubernetes-storage --build-only",
+};
+const INTEGRATION_TESTS: Tool = Tool {
+    name: "kubernetes-integration",
+    script: "xtask suites kubernetes-integration --build-only",
+    ..STORAGE_TESTS
+};
+const QUICK_INTEGRATION_TESTS: Tool = Tool {
+    name: "kubernetes-integration-quick",
+    script: "xtask suites kubernetes-integration --quick --build-only",
+    ..STORAGE_TESTS
 };
 const CLIENTS: Tool = Tool {
     name: "clients",
@@ -369,8 +383,8 @@ pub const STEPS: &[Step] = &[
         about: "Kubernetes' quick storage tests, on a journal",
         manner: Waits,
         time_limit: minutes(30),
-        tools: &[&SERVER, &KUBERNETES_SUITE, &POSTGRES],
-        script: "xtask suites kubernetes --journal --quick",
+        tools: &[&SERVER, &UTILITIES, &STORAGE_TESTS, &POSTGRES],
+        script: "xtask suites kubernetes-storage --journal --quick",
         ..STEP
     },
     Step {
@@ -413,8 +427,17 @@ pub const STEPS: &[Step] = &[
         about: "Kubernetes' quick storage tests, and our decoder for its objects",
         manner: Waits,
         time_limit: minutes(30),
-        tools: &[&SERVER, &TESTS, &KUBERNETES_SUITE],
-        script: "xtask suites kubernetes --quick",
+        tools: &[&SERVER, &TESTS, &UTILITIES, &STORAGE_TESTS],
+        script: "xtask suites kubernetes-storage --quick",
+        ..STEP
+    },
+    Step {
+        name: "kubernetes/integration",
+        about: "Kubernetes' tests of linearizability, and of every resource's keys",
+        manner: Waits,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &UTILITIES, &QUICK_INTEGRATION_TESTS],
+        script: "xtask suites kubernetes-integration --quick",
         ..STEP
     },
     Step {
@@ -722,6 +745,27 @@ pub const STEPS: &[Step] = &[
         ..STEP
     },
     Step {
+        name: "long/replay",
+        about: "the time and memory of a restore that replays five million entries",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD],
+        script: "MAINSTAY_REPLAY_ENTRIES=5000000 xtask interop long_replay::",
+        ..STEP
+    },
+    Step {
+        name: "long/firefox",
+        about: "the console in Firefox",
+        runs: &[Release],
+        manner: WaitsOnline,
+        time_limit: minutes(30),
+        inputs: &["docs/guides docs/runbooks docs/tutorials"],
+        tools: &[&SERVER, &TESTS, &FIREFOX, &ETCD],
+        script: "MAINSTAY_BROWSER=firefox-esr RUST_TEST_THREADS=2 xtask interop browser::",
+        ..STEP
+    },
+    Step {
         name: "long/upgrade",
         about: "a rolling upgrade from 1.2.0, and the way back",
         runs: &[Release],
@@ -738,10 +782,10 @@ pub const STEPS: &[Step] = &[
         manner: WaitsOnline,
         time_limit: minutes(30),
         tools: &[&SERVER, &LANGUAGES, &CLIENTS, &ETCD],
-        script: r#"
+        script: "
             # etcd comes first, so that a bug in a test program isn't blamed on Mainstay.
-            xtask suites clients --etcd "$MAINSTAY_PEERS/3.7/etcd"
-            xtask suites clients"#,
+            on_etcd clients
+            xtask suites clients",
         ..STEP
     },
     Step {
@@ -834,18 +878,89 @@ pub const STEPS: &[Step] = &[
         manner: Alone,
         time_limit: minutes(45),
         inputs: &[PRODUCT],
-        tools: &[&UTILITIES, &ETCD, &ETCD_SUITES, &LAST_ETCD],
+        tools: &[&UTILITIES, &ETCD, &ETCD_SUITES, &ROBUSTNESS_SUITE, &LAST_ETCD],
         script: "xtask suites gofail",
         ..STEP
     },
     Step {
-        name: "long/kubernetes",
+        name: "long/kubernetes-storage",
         about: "all of Kubernetes' storage tests",
         runs: &[Release],
         manner: Alone,
         time_limit: minutes(45),
-        tools: &[&SERVER, &TESTS, &KUBERNETES_SUITE],
-        script: "xtask suites kubernetes",
+        tools: &[&SERVER, &TESTS, &UTILITIES, &STORAGE_TESTS],
+        script: "xtask suites kubernetes-storage",
+        ..STEP
+    },
+    Step {
+        name: "long/kubernetes-integration",
+        about: "Kubernetes' integration tests for the API server and its storage",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(300),
+        tools: &[&SERVER, &UTILITIES, &INTEGRATION_TESTS],
+        script: "xtask suites kubernetes-integration",
+        ..STEP
+    },
+    // The same suites on etcd, for docs/reference/outside-tests.md. A change to the server doesn't repeat them.
+    Step {
+        name: "control/etcd-member",
+        about: "etcd's tests for one member, on etcd",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&UTILITIES, &ETCD, &ETCD_SUITES, &ROBUSTNESS_SUITE, &LAST_ETCD],
+        script: "on_etcd member",
+        ..STEP
+    },
+    Step {
+        name: "control/etcd-security",
+        about: "etcd's tests for TLS and RBAC, on etcd",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&UTILITIES, &ETCD, &ETCD_SUITES, &ROBUSTNESS_SUITE, &LAST_ETCD],
+        script: "on_etcd security",
+        ..STEP
+    },
+    Step {
+        name: "control/etcd-cluster",
+        about: "etcd's tests for clusters, on etcd",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(120),
+        tools: &[&UTILITIES, &ETCD, &ETCD_SUITES, &ROBUSTNESS_SUITE, &LAST_ETCD],
+        script: "on_etcd cluster",
+        ..STEP
+    },
+    Step {
+        name: "control/robustness",
+        about: "etcd's check of linearizability and watches, on etcd",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(20),
+        tools: &[&UTILITIES, &ETCD, &LAST_ETCD, &ROBUSTNESS_SUITE],
+        script: "on_etcd robustness",
+        ..STEP
+    },
+    Step {
+        name: "control/kubernetes-storage",
+        about: "Kubernetes' storage tests, on etcd",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(45),
+        tools: &[&UTILITIES, &ETCD, &STORAGE_TESTS],
+        script: "on_etcd kubernetes-storage",
+        ..STEP
+    },
+    Step {
+        name: "control/kubernetes-integration",
+        about: "Kubernetes' integration tests, on etcd",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(300),
+        tools: &[&UTILITIES, &ETCD, &INTEGRATION_TESTS],
+        script: "on_etcd kubernetes-integration",
         ..STEP
     },
     Step {

@@ -179,6 +179,17 @@ fn a_run_goes_on_after_a_failure_and_hides_nothing() {
             script: "echo >>docs",
             ..STEP
         },
+        Step {
+            name: "g/edited-and-fails",
+            inputs: &["docs"],
+            script: "echo >>docs; false",
+            ..STEP
+        },
+        Step {
+            name: "h/counts",
+            script: "echo result: z",
+            ..STEP
+        },
     ];
     let mut rows = [
         "a/flaky FAILED exit status: 1",
@@ -187,12 +198,15 @@ fn a_run_goes_on_after_a_failure_and_hides_nothing() {
         "d/partial passed in part skipped: x",
         "e/retries passed on a retry second try: y",
         "f/edited SKIPPED its inputs changed during the run",
+        "g/edited-and-fails FAILED exit status: 1",
+        "h/counts passed result: z",
     ];
     repository.check(&table, false, &rows);
     rows[0] =
         "a/flaky passed on a retry second try: the whole step, which has failed 1× with the same inputs";
     rows[3] = "d/partial passed in part in an earlier run; skipped: x";
     rows[4] = "e/retries passed on a retry in an earlier run; second try: y";
+    rows[7] = "h/counts passed in an earlier run; result: z";
     repository.check(&table, false, &rows);
     repository.check(&table[2..3], false, &rows[2..3]);
 }

@@ -451,21 +451,20 @@ fn the_installed_member_is_found_without_arguments() {
             .expect("it runs");
         String::from_utf8_lossy(&output.stdout).contains("installed")
     };
-    assert!(reaches_member(&[]));
+    // Another test may have a server at the default endpoint for a while, and we would then have to choose.
+    eventually("get finds the member", || reaches_member(&[]).then_some(()));
     assert!(!reaches_member(&["ctl"]));
     assert!(!reaches_member(&["--endpoints=127.0.0.1:1"]));
 }
 
 #[test]
 #[ignore = "needs a network namespace"]
-fn commands_use_the_installed_member_whoever_has_the_default_port() {
-    if !crate::srv::is_inside("doctor::commands_use_the_installed_member_whoever_has_the_default_port") {
+fn commands_use_the_installed_member_unless_there_is_a_choice() {
+    if !crate::srv::is_inside("doctor::commands_use_the_installed_member_unless_there_is_a_choice") {
         return;
     }
     let harness = Harness::find();
     let remote = Member::new("default-remote");
-    let _remote = remote.start(&harness, OURS, &[]);
-    remote.ctl(&harness, &["put", "where", "remote"]);
     let tunnel = TcpListener::bind("127.0.0.1:2379").expect("the port");
     forward(tunnel, vec![remote.client_port()]);
 
@@ -508,11 +507,13 @@ fn commands_use_the_installed_member_whoever_has_the_default_port() {
         expect("undo where --yes", "1 created");
         expect("get where", "installed");
         expect("status -w json", &url);
+
+        let _remote = remote.start(&harness, OURS, &[]);
+        remote.ctl(&harness, &["put", "where", "remote"]);
+        expect("del where", "Choose one with --endpoints");
+        expect("undo where --yes", "Choose one with --endpoints");
         server.stop(Stop::Kill);
-        expect(
-            "del where --command-timeout=1s",
-            &member.client_port().to_string(),
-        );
+        expect("del where", "Choose one with --endpoints");
         expect("ctl get where", "remote");
     }
 }

@@ -1,34 +1,41 @@
 //! Chooses where a command of `mainstay` connects if the user has named no cluster: to the member that is installed on
 //! this machine, and to the default endpoint only if there is none. Neither stands in for the other when it is down,
-//! because they may be different clusters.
+//! because they may be different clusters, and if both exist, the user has to choose.
 
 use client::{Client, Config};
 
+use crate::Failure;
 use crate::context::Context;
 use crate::ops::doctor::installed;
 
 /// Returns the context with which the command should run.
 ///
 /// A member may have several URLs, and we pick one, because `snapshot save` refuses more and `defrag` would repeat itself.
-pub(super) async fn choose(context: Context) -> Context {
+pub(super) async fn choose(context: Context) -> Result<Context, Failure> {
     // Under etcd's names, etcd's commands keep etcd's default.
     let is_ours = context.is_native() || matches!(context.parsed.command.path, ["history" | "undo"]);
     if !is_ours || finds_its_own_endpoints(&context) {
-        return context;
+        return Ok(context);
     }
     let (at_member, Some(member)) = installed::daily_connection(&context) else {
-        return context;
+        return Ok(context);
     };
     let urls = &at_member.endpoints;
     let Some(first) = urls.first() else {
-        return context;
+        return Ok(context);
     };
     let default_url = urls.iter().find(|url| is_default_address(url));
     if first.starts_with("http://") && default_url.is_some() {
         // The default endpoint is this member.
-        return context;
+        return Ok(context);
     }
     if default_url.is_none() {
+        if connects(&context).await {
+            return Err(Failure::bad_args(format!(
+                "this machine has a member at {first}, but a server also answers at 127.0.0.1:2379. Choose one with \
+                 --endpoints or ETCDCTL_ENDPOINTS"
+            )));
+        }
         note!("The settings come from {}.", member.origin);
     }
     let at = |url: &String| Context {
@@ -40,11 +47,11 @@ pub(super) async fn choose(context: Context) -> Context {
         for url in default_url.into_iter().chain(urls) {
             let candidate = at(url);
             if connects(&candidate).await {
-                return candidate;
+                return Ok(candidate);
             }
         }
     }
-    at(first)
+    Ok(at(first))
 }
 
 /// These commands need more of the installed member than a connection, or must be told which member to act on.

@@ -250,7 +250,7 @@ fn run_with_context(program: Program, mut parsed: Parsed) -> Result<(), Failure>
         .enable_all()
         .build()?;
     let context = Context::new(program, context_name, parsed)?;
-    let context = runtime.block_on(default_endpoint::choose(context));
+    let context = runtime.block_on(default_endpoint::choose(context))?;
     let done = match context.parsed.command.path {
         ["backup", command] => backup::run(&context, &runtime, command),
         ["journal", command] => journal::run(&context, &runtime, command),

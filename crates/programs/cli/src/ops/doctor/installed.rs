@@ -93,6 +93,7 @@ pub(super) fn reaching(context: &Context, config: &Config) -> Context {
         .filter_map(|url| match url.host() {
             "127.0.0.1" | "localhost" => Some((url.scheme(), url.to_string())),
             "0.0.0.0" => Some((url.scheme(), url.to_string().replace("0.0.0.0", "127.0.0.1"))),
+            "::" => Some((url.scheme(), url.to_string().replace("[::]", "127.0.0.1"))),
             _ => None,
         });
     context.endpoints.clear();

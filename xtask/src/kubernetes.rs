@@ -100,9 +100,19 @@ pub fn test_integration(server: &Path, options: &Options) -> Result<(), String> 
     } else {
         INTEGRATION
     };
-    let tests = suite.build(&root().join("interop/kubernetes"), options)?;
+    let ours = root().join("interop/kubernetes");
+    let mut tests = suite.build(&ours, options)?;
     if options.build_only {
         return Ok(());
+    }
+
+    // The tests expect to run in Kubernetes' repository, where the sample objects are in a folder that the module lacks.
+    let temporary = tempfile::tempdir().map_err(|error| error.to_string())?;
+    let repository = temporary.path().join("kubernetes");
+    peers::copy_sources(&module_folder(&ours, "k8s.io/kubernetes")?, &repository)?;
+    peers::copy_sources(&objects()?, &repository.join("staging/src/k8s.io/api"))?;
+    for test in &mut tests {
+        test.folder = repository.join("test/integration").join(&test.package);
     }
     run_tests(tests, server, options)
 }
@@ -269,12 +279,7 @@ fn copy_module() -> Result<PathBuf, String> {
     let stamp = copy.join("copied-from");
     let wanted = original.display().to_string();
     if !fs::read_to_string(&stamp).is_ok_and(|from| from == wanted) {
-        let _ = fs::remove_dir_all(&copy);
-        let parent = target();
-        fs::create_dir_all(&parent).map_err(|error| format!("{}: {error}", parent.display()))?;
-        run(Command::new("cp").arg("-r").arg(&original).arg(&copy))?;
-        // Go makes the files of modules read-only.
-        run(Command::new("chmod").args(["-R", "u+w"]).arg(&copy))?;
+        peers::copy_sources(&original, &copy)?;
         // With the same Go as our own module, the two share most of their compiled packages.
         let toolchain = peers::toolchain(&ours).ok_or("interop/kubernetes/go.mod names no toolchain")?;
         run(peers::go_in(&ours)

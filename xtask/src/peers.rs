@@ -156,14 +156,7 @@ fn skip_alarm_lists() -> Result<PathBuf, String> {
     let work = target().join("robustness");
     let copy = work.join("tests");
     let failed = |error: std::io::Error| format!("{}: {error}", work.display());
-    let _ = fs::remove_dir_all(&work);
-    fs::create_dir_all(&work).map_err(failed)?;
-    run(Command::new("cp")
-        .arg("-r")
-        .arg(module_folder(&module, TESTS)?)
-        .arg(&copy))?;
-    // Go makes the files of modules read-only.
-    run(Command::new("chmod").args(["-R", "u+w"]).arg(&copy))?;
+    copy_sources(&module_folder(&module, TESTS)?, &copy)?;
 
     let reader = copy.join("robustness/report/wal.go");
     let source = fs::read_to_string(&reader).map_err(failed)?;
@@ -181,6 +174,14 @@ fn skip_alarm_lists() -> Result<PathBuf, String> {
     .map_err(failed)?;
     fs::copy(module.join("go.sum"), work.join("go.sum")).map_err(failed)?;
     Ok(go_mod)
+}
+
+/// Replaces the directory `copy` with a writable copy of a module's folder, which Go keeps read-only.
+pub fn copy_sources(folder: &Path, copy: &Path) -> Result<(), String> {
+    let _ = fs::remove_dir_all(copy);
+    fs::create_dir_all(copy).map_err(|error| format!("{}: {error}", copy.display()))?;
+    run(Command::new("cp").arg("-r").arg(folder.join(".")).arg(copy))?;
+    run(Command::new("chmod").args(["-R", "u+w"]).arg(copy))
 }
 
 fn go_build(module: &Path, program: &str, packages: &[&str]) -> Result<(), String> {

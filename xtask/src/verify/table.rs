@@ -902,7 +902,7 @@ pub const STEPS: &[Step] = &[
         script: "xtask suites kubernetes-integration",
         ..STEP
     },
-    // The same suites on etcd, for docs/reference/outside-tests.md. A change to the server doesn't repeat them.
+    // The same suites on etcd, for comparison. A change to the server doesn't repeat them.
     Step {
         name: "control/etcd-member",
         about: "etcd's tests for one member, on etcd",

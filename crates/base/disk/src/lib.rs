@@ -39,12 +39,16 @@ mod real;
 mod user;
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 pub use owner::Owner;
 pub use real::{RealDisk, call_before_reads};
 pub use user::user_of;
+
+/// The usual size of a file system's blocks, and of the pages that cache them.
+pub const BLOCK_BYTES: u64 = 4096;
 
 /// How to open a file. New files get mode 0600.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,6 +171,10 @@ pub trait File: Send + Sync {
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Reserves space for at least `len` bytes, and extends a shorter file. New bytes read as zero.
     fn allocate(&self, len: u64) -> io::Result<()>;
+    /// Writes zeros into reserved space, so that later writes to it can be synced without any metadata. The range must
+    /// begin at a multiple of [`BLOCK_BYTES`], and must hold no data. This only affects speed, so it never extends the
+    /// file, reports no errors, and does nothing on file systems where it wouldn't help.
+    fn fill_with_zeros(&self, _range: Range<u64>) {}
     /// Makes the content and the length durable. A failure is final: never retry a failed sync.
     fn sync_data(&self) -> io::Result<()>;
     /// Like `sync_data`, and also syncs all other metadata.

@@ -222,6 +222,24 @@ impl File for RealFile {
         }
     }
 
+    #[cfg(target_os = "linux")]
+    fn fill_with_zeros(&self, range: std::ops::Range<u64>) {
+        use crate::BLOCK_BYTES;
+        if !overwrites_in_place(&self.0) {
+            return;
+        }
+        let end = range.end.min(self.len().unwrap_or(0));
+        // A longer write would create a large folio, all of which each small append would then make dirty. Direct I/O is
+        // no alternative, since each append would first have to read its block.
+        let mut blocks = range.start.div_ceil(BLOCK_BYTES)..end / BLOCK_BYTES;
+        if blocks.all(|block| {
+            self.write_at(&[0; BLOCK_BYTES as usize], block * BLOCK_BYTES)
+                .is_ok()
+        }) {
+            start_writeback(&self.0, range.start);
+        }
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.0.sync_data()
     }
@@ -244,6 +262,33 @@ impl File for RealFile {
             Lock::Shared => try_flock(&self.0, FlockOperation::NonBlockingLockShared),
         }
     }
+}
+
+/// Whether the file is on ext4 or XFS. A copy-on-write file system, such as Btrfs or ZFS, takes a new block for each
+/// write, so nothing is gained by writing a block in advance.
+#[cfg(target_os = "linux")]
+fn overwrites_in_place(file: &fs::File) -> bool {
+    // From linux/magic.h.
+    const EXT4: rustix::fs::FsWord = 0xef53;
+    const XFS: rustix::fs::FsWord = 0x5846_5342;
+    rustix::fs::fstatfs(file).is_ok_and(|found| matches!(found.f_type, EXT4 | XFS))
+}
+
+/// Lets the device begin on everything from `offset` on, so that the next sync has less to wait for. We don't wait for
+/// the result, so any error is left for that sync to report.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code)]
+fn start_writeback(file: &fs::File, offset: u64) {
+    use std::os::fd::AsRawFd;
+    // SAFETY: the call takes no pointers, and the descriptor is open as long as `file` lives.
+    unsafe {
+        libc::sync_file_range(
+            file.as_raw_fd(),
+            offset.cast_signed(),
+            0,
+            libc::SYNC_FILE_RANGE_WRITE,
+        )
+    };
 }
 
 /// Compares inodes without requesting their timestamps. Since Linux 6.13, reading a timestamp forces the next write to

@@ -29,8 +29,8 @@
 //!
 //! A good place to start reading is `wal`, which appends and syncs, followed by `open`, which recovers the log at
 //! startup. `scan` reads and verifies records, and `wire` encodes and decodes them. `spare` preallocates the next
-//! segment, `purge` deletes old segments, and `scrub` finds damaged ones and sets them aside.
-//! There are three read-only modules: `committed` for a WAL that is still
+//! segment, `zero_fill` prepares the blocks of the current segment, `purge` deletes old segments, and `scrub` finds
+//! damaged ones and sets them aside. There are three read-only modules: `committed` for a WAL that is still
 //! being written, `inspect` for queries and checks, and `salvage` for a damaged WAL. Finally, `snapfile` handles the
 //! `.snap` files.
 //!
@@ -77,6 +77,7 @@ pub mod snapfile;
 mod spare;
 mod wal;
 mod wire;
+mod zero_fill;
 
 pub use committed::CommittedReader;
 pub use error::Error;

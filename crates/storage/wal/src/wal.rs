@@ -18,6 +18,7 @@ use crate::error::{At, is_out_of_space, poisoned};
 use crate::segment_name::{JOIN_MARKER, SegmentName, awaits_join, exists};
 use crate::spare::{Spare, SpareJob};
 use crate::wire::{Encoder, LENGTH_BYTES};
+use crate::zero_fill::ZeroFill;
 use crate::{Entry, Error, HardState, SEGMENT_BYTES, SnapshotRecord};
 
 /// The buffer for encoded records is freed after a save if it is larger than this.
@@ -70,6 +71,7 @@ pub struct Wal {
     pub(crate) spare_in_progress: bool,
     /// The number of jobs that `spare_job` has returned.
     pub(crate) spare_jobs: u64,
+    zero_fill: ZeroFill,
     pub(crate) buf: Vec<u8>,
     /// A sample of the last bytes written to each locked segment, oldest segment first. [`Wal::check_in_place`] reads
     /// these bytes back to detect changes by other programs.
@@ -247,6 +249,7 @@ impl Wal {
             spare: None,
             spare_in_progress: false,
             spare_jobs: 0,
+            zero_fill: ZeroFill::new(),
             to_rewrite: 0..0,
             buf: Vec::new(),
             samples: Vec::new(),
@@ -311,6 +314,17 @@ impl Wal {
         self.sync_written()
     }
 
+    /// Fills the space for the next records with zeros where that makes their syncs quicker. Call it after each sync,
+    /// once the records have been reported. It is optional, and never changes what a reader of the WAL sees.
+    pub fn fill_ahead(&mut self) {
+        if self.no_sync || self.tail_has_garbage || self.poisoned.is_some() {
+            return;
+        }
+        if let Some(range) = self.zero_fill.next(self.offset) {
+            self.tail().file.fill_with_zeros(range);
+        }
+    }
+
     /// Checks that a restart would find the records written so far.
     ///
     /// Writes and syncs keep succeeding even after another program has deleted or replaced a segment. Call this after
@@ -363,6 +377,7 @@ impl Wal {
             Err(error) if error.is_poison() => return Err(error),
             Err(error) => saved.cut_failed = Some(error),
         }
+        self.fill_ahead();
         saved.synced = !self.dirty && !self.state_deferred;
         Ok(saved)
     }
@@ -444,6 +459,7 @@ impl Wal {
         self.offset = offset;
         self.crc = crc;
         self.state_deferred = false;
+        self.zero_fill = ZeroFill::new();
         Ok(())
     }
 
@@ -678,6 +694,7 @@ impl Wal {
             let file = tail.file.clone();
             self.sync_file(&file, &path)?;
             self.dirty = false;
+            self.zero_fill.count_sync();
         }
         Ok(())
     }

@@ -423,3 +423,24 @@ fn a_gap_between_entries_is_a_bug() {
     let mut wal = Wal::create(&memory().shared(), dir(), METADATA).unwrap();
     let _ = wal.append(None, &[entry(1, 1, "a"), entry(1, 3, "c")]);
 }
+
+/// On ext4 and XFS, this really writes the zeros.
+#[test]
+fn filling_ahead_changes_neither_the_records_nor_the_length_of_a_segment() {
+    const SHORT_SEGMENT_BYTES: u64 = 1_000_000;
+    let folder = tempfile::tempdir().unwrap();
+    let (disk, dir) = (disk::RealDisk::shared(), folder.path().join("wal"));
+    let mut wal = Wal::create(&disk, &dir, METADATA).unwrap();
+    wal.set_segment_bytes(SHORT_SEGMENT_BYTES);
+    // The occasional large entry reaches beyond the zeros, and the last entries come close to the second segment's end.
+    let size = |index| if index % 50 == 25 { 300_000 } else { 7000 };
+    let entries = Vec::from_iter((1..=150).map(|index| entry(1, index, payload(index, size(index)))));
+    for entry in entries.chunks(1) {
+        wal.save(None, entry).unwrap();
+    }
+    wal.close().unwrap();
+    let last = disk.metadata(&dir.join(&names(&*disk, &dir)[1])).unwrap();
+    assert_eq!(last.unwrap().len, SHORT_SEGMENT_BYTES);
+    let (_, recovered) = Wal::open(&disk, &dir, &SnapshotRecord::default()).unwrap();
+    assert!(recovered.entries == entries && !recovered.torn && !recovered.erased);
+}

@@ -580,6 +580,21 @@ impl File for MemFile {
         Ok(())
     }
 
+    /// Unwritten pages read as zeros already. Any others are wiped, so that a test will notice a wrong range.
+    fn fill_with_zeros(&self, range: Range<u64>) {
+        let mut next = range.start;
+        while let Some(offset) = self
+            .next_data(next)
+            .unwrap_or(None)
+            .filter(|offset| *offset < range.end)
+        {
+            next = (offset + crate::BLOCK_BYTES)
+                .min(range.end)
+                .min(self.len().unwrap_or(offset));
+            let _ = self.write_at(&vec![0; (next - offset) as usize], offset);
+        }
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.sync("sync data")
     }

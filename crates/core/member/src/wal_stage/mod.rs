@@ -350,7 +350,8 @@ impl WalStage {
         wal.sync()
     }
 
-    /// Starts a new segment if the current one is full, and preallocates the next in a background job.
+    /// Starts a new segment if the current one is full, prepares the space for the next records, and preallocates the
+    /// next segment in a background job.
     fn grow(&mut self, now: Instant, router: &dyn Router) {
         let Some(wal) = &mut self.wal else { return };
         let cut = match now < self.segment_at {
@@ -371,6 +372,7 @@ impl WalStage {
             }
         }
         let Some(wal) = &mut self.wal else { return };
+        wal.fill_ahead();
         if self.spare_in_progress || now < self.spare_at {
             return;
         }

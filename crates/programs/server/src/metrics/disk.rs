@@ -236,6 +236,10 @@ impl File for MeasuredFile {
         self.file.allocate(len)
     }
 
+    fn fill_with_zeros(&self, range: std::ops::Range<u64>) {
+        self.file.fill_with_zeros(range);
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.sync(|| self.file.sync_data())
     }

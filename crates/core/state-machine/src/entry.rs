@@ -53,7 +53,7 @@ pub fn request_id(data: &Bytes) -> Option<u64> {
 /// The member ID, name and client URLs that an entry publishes, if it publishes any.
 pub fn published_attributes(data: &Bytes) -> Option<(MemberId, membershippb::Attributes)> {
     // Don't decode other requests. A deeply nested transaction needs a larger stack than the caller may have.
-    let mut fields = Fields::of(data.clone()).map_while(Result::ok);
+    let mut fields = Fields::of(data).map_while(Result::ok);
     if !fields.any(|(number, _)| number == 1301) {
         v2_request::find(data)?;
     }
@@ -65,7 +65,7 @@ pub fn published_attributes(data: &Bytes) -> Option<(MemberId, membershippb::Att
 
 /// The cluster version that an entry sets, if it sets one.
 pub fn cluster_version(data: &Bytes) -> Option<Version> {
-    for field in Fields::of(data.clone()) {
+    for field in Fields::of(data) {
         match field.ok()? {
             // Skip the header (field 100). Fields are encoded in ascending order, so it precedes the cluster version
             // request (field 1300).
@@ -99,7 +99,7 @@ pub fn is_v2_write(data: &Bytes) -> bool {
 /// Strips the user name and token from a login entry, keeping only its request ID. The stripped entry has the same
 /// effect on the data file as the original, because logins store nothing there. Returns `None` for any other entry.
 pub fn without_token(data: &Bytes) -> Option<Vec<u8>> {
-    Fields::of(data.clone())
+    Fields::of(data)
         .find(|field| matches!(field, Ok((1012, _))))?
         .ok()?;
     let request = pb::InternalRaftRequest {
@@ -115,10 +115,10 @@ pub fn without_token(data: &Bytes) -> Option<Vec<u8>> {
 
 fn request_id_fast(data: &Bytes) -> Option<u64> {
     let mut header = None;
-    for field in Fields::of(data.clone()) {
+    for field in Fields::of(data) {
         match field.ok()? {
             (1, Payload::Varint(id)) if id != 0 => return Some(id),
-            (100, Payload::Bytes(bytes)) => header = Header::decode(bytes).ok(),
+            (100, Payload::Bytes(bytes)) => header = Header::decode(data.slice_ref(bytes)).ok(),
             _ => {}
         }
     }
@@ -219,13 +219,13 @@ fn decode_fast(index: LogIndex, data: &Bytes) -> Result<Decoded, Error> {
     let undecodable = |reason: String| Error::Undecodable { index, reason };
     let mut id = 0;
     let mut header = None;
-    let mut found: Option<(u32, Bytes)> = None;
+    let mut found: Option<(u32, &[u8])> = None;
     let mut unknown = 0;
-    for field in Fields::of(data.clone()) {
+    for field in Fields::of(data) {
         match field.map_err(undecodable)? {
             (1, Payload::Varint(number)) => id = number,
             (100, Payload::Bytes(bytes)) if header.is_none() => {
-                let decoded = Header::decode(bytes);
+                let decoded = Header::decode(data.slice_ref(bytes));
                 header = Some(decoded.map_err(|error| undecodable(error.to_string()))?);
             }
             (number, Payload::Bytes(_)) if is_request(number) && found.is_some() => {
@@ -251,7 +251,8 @@ fn decode_fast(index: LogIndex, data: &Bytes) -> Result<Decoded, Error> {
         id = header.as_ref().ok_or(Error::NoHeader { index })?.id;
     }
     let caller = caller_of(header);
-    let request = decode_request(number, bytes).map_err(|error| undecodable(error.to_string()))?;
+    let request =
+        decode_request(number, data.slice_ref(bytes)).map_err(|error| undecodable(error.to_string()))?;
     Ok(Decoded { id, caller, request })
 }
 

@@ -392,7 +392,7 @@ impl Machine {
         let revision = writer.txn.revision();
         let budget = writer.budget;
         writer.txn.end();
-        context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
+        context.answer_within_budget(budget, |header| op.response(header, revision))
     }
 
     fn delete_range(&mut self, context: &ApplyContext, delete: &pb::DeleteRangeRequest) -> Answer {
@@ -401,7 +401,7 @@ impl Machine {
         let revision = writer.txn.revision();
         let budget = writer.budget;
         writer.txn.end();
-        context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
+        context.answer_within_budget(budget, |header| op.response(header, revision))
     }
 
     /// Serves a range entry. Ranges are no longer proposed, but an old WAL may still contain them.
@@ -424,7 +424,7 @@ impl Machine {
                 let revision = writer.txn.revision();
                 let budget = writer.budget;
                 writer.txn.end();
-                context.answer_within_budget(budget, |header| op.response(&header.encode(revision)))
+                context.answer_within_budget(budget, |header| op.response(header, revision))
             }
             Err(Stop::Refused(status)) => Err(Stop::Failed(Error::PartialTxn {
                 index: context.index,

@@ -7,7 +7,7 @@ use prost::Message;
 use types::{LeaseId, MemberId, Revision, Term};
 
 use crate::membership::{Member, Membership};
-use crate::wire::{message_len, number_len, put_bool, put_i64, put_message, put_u64};
+use crate::wire::{message_len, number_len, put_bool, put_i64, put_message, put_prefix, put_u64};
 
 /// A response header without its revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,32 +21,46 @@ pub struct Header {
 }
 
 impl Header {
-    /// Encodes the header with this revision.
-    pub fn encode(&self, revision: Revision) -> Vec<u8> {
-        let mut out = Vec::with_capacity(44);
-        put_u64(&mut out, 1, self.cluster_id);
-        put_u64(&mut out, 2, self.member_id.0);
-        put_i64(&mut out, 3, revision.0);
-        put_u64(&mut out, 4, self.raft_term.0);
-        out
+    /// Appends the header with this revision, as field 1 of a response.
+    fn put(&self, out: &mut Vec<u8>, revision: Revision) {
+        put_prefix(out, 1, self.content_len(revision));
+        for (field, value) in self.fields(revision) {
+            put_u64(out, field, value);
+        }
+    }
+
+    fn content_len(&self, revision: Revision) -> usize {
+        let lens = self
+            .fields(revision)
+            .map(|(field, value)| number_len(field, value));
+        lens.iter().sum()
+    }
+
+    fn fields(&self, revision: Revision) -> [(u32, u64); 4] {
+        [
+            (1, self.cluster_id),
+            (2, self.member_id.0),
+            (3, revision.0 as u64),
+            (4, self.raft_term.0),
+        ]
     }
 
     /// A response with only a header, in field 1.
     pub fn response(&self, revision: Revision) -> Bytes {
         let mut out = Vec::with_capacity(48);
-        put_message(&mut out, 1, &self.encode(revision));
+        self.put(&mut out, revision);
         out.into()
     }
 
     /// Encodes the response to a range.
     pub fn range_response(&self, range: RangeResult) -> Bytes {
-        let header = self.encode(range.revision);
-        Op::Range(range.into()).response(&header)
+        let revision = range.revision;
+        Op::Range(range.into()).response(self, revision)
     }
 
     pub(crate) fn lease_grant_response(&self, revision: Revision, id: LeaseId, ttl: i64) -> Bytes {
         let mut out = Vec::with_capacity(64);
-        put_message(&mut out, 1, &self.encode(revision));
+        self.put(&mut out, revision);
         put_i64(&mut out, 2, id.0);
         put_i64(&mut out, 3, ttl);
         out.into()
@@ -59,7 +73,7 @@ impl Header {
         items: impl IntoIterator<Item = T>,
     ) -> Bytes {
         let mut out = Vec::with_capacity(64);
-        put_message(&mut out, 1, &self.encode(revision));
+        self.put(&mut out, revision);
         for item in items {
             put_message(&mut out, 2, item.as_ref());
         }
@@ -73,7 +87,7 @@ impl Header {
         auth_revision: u64,
     ) -> Bytes {
         let mut out = Vec::with_capacity(64);
-        put_message(&mut out, 1, &self.encode(revision));
+        self.put(&mut out, revision);
         put_bool(&mut out, 2, enabled);
         put_u64(&mut out, 3, auth_revision);
         out.into()
@@ -83,7 +97,7 @@ impl Header {
     /// without a revision, followed by the list of members.
     pub fn members_response(&self, membership: &Membership) -> Bytes {
         let mut out = Vec::new();
-        put_message(&mut out, 1, &self.encode(Revision::ZERO));
+        self.put(&mut out, Revision::ZERO);
         for member in membership.members.values() {
             put_message(&mut out, 2, &wire_member(member).encode_to_vec());
         }
@@ -145,11 +159,10 @@ impl From<RangeResult> for RangeReply {
 }
 
 impl Op {
-    /// Encodes this as a top-level response, rather than as part of a transaction's response. `header` is the encoded
-    /// response header.
-    pub(crate) fn response(&self, header: &[u8]) -> Bytes {
-        let mut out = Vec::with_capacity(self.len(header.len()));
-        self.encode(header, &mut out);
+    /// Encodes this as a top-level response, rather than as part of a transaction's response.
+    pub(crate) fn response(&self, header: &Header, revision: Revision) -> Bytes {
+        let mut out = Vec::with_capacity(self.len(header, revision));
+        self.encode(header, revision, &mut out);
         out.into()
     }
 
@@ -176,22 +189,21 @@ impl Op {
     /// The encoded length of this response when it is an element of a transaction's `responses` list.
     fn wrapped_len(&self) -> usize {
         match self.field() {
-            Some(field) => message_len(field, self.len(number_len(3, self.inner_revision().0 as u64))),
+            Some(field) => message_len(field, self.len(&Header::default(), self.inner_revision())),
             None => 0,
         }
     }
 
     fn encode_wrapped(&self, out: &mut Vec<u8>) {
         if let Some(field) = self.field() {
-            let mut header = Vec::with_capacity(11);
-            put_i64(&mut header, 3, self.inner_revision().0);
-            crate::wire::put_prefix(out, field, self.len(header.len()));
-            self.encode(&header, out);
+            let (header, revision) = (Header::default(), self.inner_revision());
+            put_prefix(out, field, self.len(&header, revision));
+            self.encode(&header, revision, out);
         }
     }
 
-    fn len(&self, header_len: usize) -> usize {
-        let header = message_len(1, header_len);
+    fn len(&self, header: &Header, revision: Revision) -> usize {
+        let header = message_len(1, header.content_len(revision));
         let pairs = |kvs: &[Bytes]| kvs.iter().map(|kv| message_len(2, kv.len())).sum::<usize>();
         header
             + match self {
@@ -210,8 +222,8 @@ impl Op {
             }
     }
 
-    fn encode(&self, header: &[u8], out: &mut Vec<u8>) {
-        put_message(out, 1, header);
+    fn encode(&self, header: &Header, revision: Revision, out: &mut Vec<u8>) {
+        header.put(out, revision);
         match self {
             Op::Range(range) => {
                 range.kvs.iter().for_each(|kv| put_message(out, 2, kv));
@@ -228,7 +240,7 @@ impl Op {
             Op::Txn { succeeded, responses } => {
                 put_bool(out, 2, *succeeded);
                 for op in responses {
-                    crate::wire::put_prefix(out, 3, op.wrapped_len());
+                    put_prefix(out, 3, op.wrapped_len());
                     op.encode_wrapped(out);
                 }
             }
@@ -336,8 +348,8 @@ mod tests {
                 pb::ResponseOp { response: None },
             ],
         };
-        let bytes = reply.response(&header.encode(Revision(10)));
+        let bytes = reply.response(&header, Revision(10));
         assert_eq!(bytes, expected.encode_to_vec());
-        assert_eq!(reply.len(header.encode(Revision(10)).len()), bytes.len());
+        assert_eq!(reply.len(&header, Revision(10)), bytes.len());
     }
 }

@@ -1,26 +1,26 @@
 //! Low-level protobuf helpers for the places where generated code would do too much work: scanning the top-level fields
 //! of an entry, and writing responses around bytes that are already encoded.
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, BufMut};
 use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint, encoded_len_varint};
 
 /// The payload of a field: a number, or the bytes that follow the length.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Payload {
+pub(crate) enum Payload<'a> {
     Varint(u64),
-    Bytes(Bytes),
+    Bytes(&'a [u8]),
     Fixed,
 }
 
 /// Iterates over the top-level fields of a message. Ends after an error.
-pub(crate) struct Fields(Bytes);
+pub(crate) struct Fields<'a>(&'a [u8]);
 
-impl Fields {
-    pub(crate) fn of(message: Bytes) -> Fields {
+impl<'a> Fields<'a> {
+    pub(crate) fn of(message: &'a [u8]) -> Fields<'a> {
         Fields(message)
     }
 
-    fn read(&mut self) -> Result<(u32, Payload), String> {
+    fn read(&mut self) -> Result<(u32, Payload<'a>), String> {
         let (number, wire) = decode_key(&mut self.0).map_err(|error| error.to_string())?;
         let payload = match wire {
             WireType::Varint => {
@@ -31,7 +31,9 @@ impl Fields {
                 if length > self.0.remaining() as u64 {
                     return Err(format!("field {number} is cut short"));
                 }
-                Payload::Bytes(self.0.split_to(length as usize))
+                let (content, rest) = self.0.split_at(length as usize);
+                self.0 = rest;
+                Payload::Bytes(content)
             }
             WireType::ThirtyTwoBit | WireType::SixtyFourBit => {
                 let length = if wire == WireType::ThirtyTwoBit { 4 } else { 8 };
@@ -49,8 +51,8 @@ impl Fields {
     }
 }
 
-impl Iterator for Fields {
-    type Item = Result<(u32, Payload), String>;
+impl<'a> Iterator for Fields<'a> {
+    type Item = Result<(u32, Payload<'a>), String>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.0.is_empty() {
@@ -58,7 +60,7 @@ impl Iterator for Fields {
         }
         let field = self.read();
         if field.is_err() {
-            self.0.clear();
+            self.0 = &[];
         }
         Some(field)
     }
@@ -118,8 +120,8 @@ pub fn number_len(number: u32, value: u64) -> usize {
 mod tests {
     use super::*;
 
-    fn fields(bytes: &[u8]) -> Vec<Result<(u32, Payload), String>> {
-        Fields::of(Bytes::copy_from_slice(bytes)).collect()
+    fn fields(bytes: &[u8]) -> Vec<Result<(u32, Payload<'_>), String>> {
+        Fields::of(bytes).collect()
     }
 
     #[test]
@@ -133,7 +135,7 @@ mod tests {
             fields(&message),
             [
                 Ok((1, Payload::Varint(300))),
-                Ok((100, Payload::Bytes(Bytes::from_static(b"ab")))),
+                Ok((100, Payload::Bytes(b"ab"))),
                 Ok((6, Payload::Fixed)),
             ]
         );

@@ -17,10 +17,10 @@ const METHODS: [&[u8]; 6] = [b"PUT", b"POST", b"DELETE", b"GET", b"QGET", b"SYNC
 
 /// The encoded v2 request in an entry, if it has one.
 pub(crate) fn find(data: &Bytes) -> Option<Bytes> {
-    for field in Fields::of(data.clone()) {
+    for field in Fields::of(data) {
         if let (2, Payload::Bytes(bytes)) = field.ok()? {
-            let bare = METHODS.contains(&bytes.as_ref());
-            return Some(if bare { data.clone() } else { bytes });
+            let bare = METHODS.contains(&bytes);
+            return Some(if bare { data.clone() } else { data.slice_ref(bytes) });
         }
     }
     None

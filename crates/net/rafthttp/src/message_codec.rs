@@ -33,9 +33,7 @@ pub enum FrameError {
 
 /// Adds a message to the end of `out`.
 pub fn encode(message: &Message, out: &mut BytesMut) {
-    let bytes = protobuf::encode(message);
-    out.put_u64(bytes.len() as u64);
-    out.put_slice(&bytes);
+    protobuf::put_message(message, out);
 }
 
 /// Appends a link heartbeat to `out`, in the same encoding as etcd 3.7. This message only keeps an idle connection

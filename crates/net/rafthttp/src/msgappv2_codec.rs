@@ -60,17 +60,13 @@ impl Encoder {
             out.put_u8(ENTRIES);
             out.put_u64(message.entries.len() as u64);
             for entry in &message.entries {
-                let bytes = protobuf::encode_entry(entry);
-                out.put_u64(bytes.len() as u64);
-                out.put_slice(&bytes);
+                protobuf::put_entry(entry, out);
             }
             out.put_u64(message.commit.0);
             self.position.index += message.entries.len() as u64;
         } else {
-            let bytes = protobuf::encode(message);
             out.put_u8(MESSAGE);
-            out.put_u64(bytes.len() as u64);
-            out.put_slice(&bytes);
+            protobuf::put_message(message, out);
             self.position = Position::after(message);
         }
     }

@@ -4,7 +4,7 @@
 //! etcd 3.5 and 3.6 write fields whose value is zero, while 3.7 omits them. All versions can read both forms.
 
 use api::raftpb;
-use bytes::Bytes;
+use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raft::{ConfState, Entry, EntryKind, Message, MessageKind, Snapshot};
@@ -91,9 +91,19 @@ pub fn decode(bytes: Bytes) -> Result<Received, Malformed> {
     Ok(Received::Message(message))
 }
 
-/// Encodes an entry.
-pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
-    entry_to_wire(entry).encode_to_vec()
+/// Appends a message's length as a big-endian `u64`, and then the message.
+pub(crate) fn put_message(message: &Message, out: &mut BytesMut) {
+    put_with_length(&to_wire(message), out);
+}
+
+/// Like [`put_message`], for an entry.
+pub(crate) fn put_entry(entry: &Entry, out: &mut BytesMut) {
+    put_with_length(&entry_to_wire(entry), out);
+}
+
+fn put_with_length(wire: &impl prost::Message, out: &mut BytesMut) {
+    out.put_u64(wire.encoded_len() as u64);
+    wire.encode(out).expect("the buffer grows as needed");
 }
 
 /// Decodes an entry.

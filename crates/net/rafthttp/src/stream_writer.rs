@@ -121,7 +121,7 @@ impl Body for StreamWriter {
         {
             Taken::Replaced => Poll::Ready(None),
             Taken::Messages(messages) => {
-                let mut chunk = BytesMut::new();
+                let mut chunk = BytesMut::with_capacity(messages.iter().map(usual_bytes).sum());
                 for message in &messages {
                     this.encoder.encode(message, &mut chunk);
                 }
@@ -155,4 +155,15 @@ impl Drop for StreamWriter {
         let text = "lost TCP streaming connection with remote peer";
         self.shared.log(self.line(LogLine::warn(text)));
     }
+}
+
+/// Enough room for an ordinary message with its framing, so that the buffer for a chunk rarely has to grow.
+fn usual_bytes(message: &raft::Message) -> usize {
+    const MESSAGE_OVERHEAD: usize = 96;
+    const ENTRY_OVERHEAD: usize = 32;
+    let entries = message
+        .entries
+        .iter()
+        .map(|entry| ENTRY_OVERHEAD + entry.data.len());
+    MESSAGE_OVERHEAD + entries.sum::<usize>()
 }

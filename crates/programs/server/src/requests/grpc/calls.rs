@@ -9,7 +9,6 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
@@ -168,7 +167,7 @@ pub(super) struct Calls {
     /// The calls that were ready to continue when the connection's last turn ran out.
     left_over: VecDeque<usize>,
     events: Rc<CallEvents>,
-    ready: Arc<ReadyCalls>,
+    ready: ReadyCalls,
 }
 
 impl Calls {
@@ -185,7 +184,7 @@ impl Calls {
             turn_cost: 0,
             left_over: VecDeque::new(),
             events: Rc::new(CallEvents::default()),
-            ready: Arc::default(),
+            ready: ReadyCalls::default(),
         }
     }
 
@@ -390,7 +389,7 @@ impl Calls {
     fn drop_if_reset(&mut self, slot: usize) {
         let waker = self.ready.waker(slot);
         let stream = &self.slots[slot].sender.stream;
-        if stream.poll_reset(&mut Context::from_waker(&waker)).is_ready() {
+        if stream.poll_reset(&mut Context::from_waker(waker)).is_ready() {
             self.drop_call(slot);
         }
     }
@@ -517,7 +516,7 @@ impl Calls {
 
     /// Runs a call of the lock or election service, and sends its responses as fast as the client accepts them.
     fn run_recipe(&mut self, slot: usize) {
-        let waker = self.ready.waker(slot);
+        let waker = self.ready.waker(slot).clone();
         let mut cx = Context::from_waker(&waker);
         loop {
             let Some(Call {
@@ -548,7 +547,7 @@ impl Calls {
     }
 
     fn open_stream(&mut self, slot: usize) {
-        let waker = self.ready.waker(slot);
+        let waker = self.ready.waker(slot).clone();
         let call = &mut self.slots[slot];
         let opened = match call.route {
             Route::Health(_) | Route::Recipe(_) => None,
@@ -769,7 +768,7 @@ impl Calls {
                     self.run_stream(slot, &waker);
                 }
                 Some(CallState::Watching(..)) => {
-                    let waker = self.ready.waker(slot);
+                    let waker = self.ready.waker(slot).clone();
                     self.run_stream(slot, &waker);
                 }
                 Some(CallState::Recipe(..)) => self.run_recipe(slot),

@@ -8,21 +8,31 @@ use mutex::lock;
 /// The calls whose stream can be read or written again, or was reset.
 #[derive(Default)]
 pub(super) struct ReadyCalls {
+    ready: Arc<Ready>,
+    /// The waker of each slot, which all the calls in that slot use in turn.
+    wakers: Vec<Waker>,
+}
+
+#[derive(Default)]
+struct Ready {
     slots: Mutex<Vec<usize>>,
     connection: Mutex<Option<Waker>>,
 }
 
 impl ReadyCalls {
     /// A waker that marks one call as ready. Any thread may use it.
-    pub(super) fn waker(self: &Arc<Self>, slot: usize) -> Waker {
-        let ready = self.clone();
-        Waker::from(Arc::new(SlotWaker { slot, ready }))
+    pub(super) fn waker(&mut self, slot: usize) -> &Waker {
+        for slot in self.wakers.len()..=slot {
+            let ready = self.ready.clone();
+            self.wakers.push(Arc::new(SlotWaker { slot, ready }).into());
+        }
+        &self.wakers[slot]
     }
 
     /// Takes the slots of the ready calls, without duplicates. The next call that becomes ready wakes `connection`.
     pub(super) fn take(&self, connection: &Waker) -> Vec<usize> {
-        *lock(&self.connection) = Some(connection.clone());
-        let mut slots = std::mem::take(&mut *lock(&self.slots));
+        *lock(&self.ready.connection) = Some(connection.clone());
+        let mut slots = std::mem::take(&mut *lock(&self.ready.slots));
         slots.sort_unstable();
         slots.dedup();
         slots
@@ -31,7 +41,7 @@ impl ReadyCalls {
 
 struct SlotWaker {
     slot: usize,
-    ready: Arc<ReadyCalls>,
+    ready: Arc<Ready>,
 }
 
 impl Wake for SlotWaker {

@@ -1,6 +1,7 @@
 //! The integration tests of `member`, in one program so that they are compiled and linked only once.
 #![allow(clippy::unwrap_used)]
 
+mod allocations;
 mod crash;
 mod descriptors;
 mod disk_full_transfer;

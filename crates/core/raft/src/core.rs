@@ -493,7 +493,7 @@ impl Raft {
     }
 
     /// Whether this member is the lone voter of the cluster.
-    pub(crate) fn is_lone_voter(&self) -> bool {
+    pub fn is_lone_voter(&self) -> bool {
         let mut voters = self.peers.iter().filter(|peer| !peer.learner);
         voters.next().is_some_and(|peer| peer.id == self.config.id) && voters.next().is_none()
     }

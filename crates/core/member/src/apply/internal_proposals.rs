@@ -176,6 +176,10 @@ impl InternalProposals {
         }
     }
 
+    pub(super) fn is_pending(&self, id: u64) -> bool {
+        self.pending.contains_key(&id)
+    }
+
     /// Removes a finished proposal. Returns `None` if `id` is a client request or the proposal was already abandoned.
     pub(super) fn finish(&mut self, id: u64, now: Instant) -> Option<Finished> {
         let (proposal, until) = self.pending.remove(&id)?;

@@ -477,9 +477,11 @@ impl ApplyStage {
 
     /// Replies to the client, or acts on the outcome of an internal proposal.
     fn reply(&mut self, id: u64, result: Result<Bytes, Status>, router: &dyn Router) {
-        let event = FrontendEvent::Done(id, result.clone());
-        self.replies.push(id, event);
-        self.proposal_done(id, result, router);
+        let own_result = self.proposals.is_pending(id).then(|| result.clone());
+        self.replies.push(id, FrontendEvent::Done(id, result));
+        if let Some(result) = own_result {
+            self.proposal_done(id, result, router);
+        }
     }
 
     /// Sends each reply that was held back and whose condition, according to `ended`, is now met.

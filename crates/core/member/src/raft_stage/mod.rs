@@ -671,7 +671,7 @@ impl RaftStage {
     /// committed at startup, because one of them may add another voter.
     fn campaign(&mut self) {
         let Some(commit) = self.campaign_at else { return };
-        if self.raft.applied_index() >= commit && self.raft.conf_state().voters == [self.raft.id()] {
+        if self.raft.applied_index() >= commit && self.raft.is_lone_voter() {
             self.campaign_at = None;
             self.raft.campaign();
         }
@@ -876,7 +876,7 @@ impl RaftStage {
         if self.stop_state != StopState::Draining {
             return;
         }
-        let alone = self.raft.conf_state().voters == [self.raft.id()];
+        let alone = self.raft.is_lone_voter();
         if !alone || self.raft.commit_index() == self.raft.last_index() {
             self.stop_state = StopState::Done;
             router.to_apply(ToApply::Stop);

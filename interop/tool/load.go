@@ -6,6 +6,7 @@ import (
 	"math/rand"
 	"os"
 	"os/signal"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -27,6 +28,7 @@ func load(args []string) error {
 	seconds := c.flags.Int("seconds", 3600, "stop after so long")
 	seed := c.flags.Int64("seed", 1, "seed of the operations")
 	compactions := c.flags.Bool("compact", true, "compact now and then")
+	padding := c.flags.Int("padding", 0, "make each value so many bytes longer")
 	prefix := c.flags.String("prefix", "load", "prefix of all keys")
 	if err := c.flags.Parse(args); err != nil {
 		return err
@@ -60,7 +62,8 @@ func load(args []string) error {
 		go func(w int) {
 			defer group.Done()
 			worker := worker{client: client, journal: journal, prefix: fmt.Sprintf("%s/%d", *prefix, w),
-				random: rand.New(rand.NewSource(*seed*1000 + int64(w))), compacts: *compactions && w == 0}
+				random: rand.New(rand.NewSource(*seed*1000 + int64(w))), compacts: *compactions && w == 0,
+				padding: strings.Repeat("-", *padding)}
 			for !halt.Load() && acked.Load() < *ops {
 				ok, err := worker.step()
 				if err != nil {
@@ -86,6 +89,7 @@ type worker struct {
 	random   *rand.Rand
 	leases   []clientv3.LeaseID
 	compacts bool
+	padding  string
 }
 
 const keysPerWorker = 40
@@ -98,7 +102,7 @@ func (w *worker) step() (bool, error) {
 	defer cancel()
 	var op record
 	var run func(op *record) (int64, error)
-	value := fmt.Sprintf("%x-", w.random.Int63())
+	value := fmt.Sprintf("%x-%s", w.random.Int63(), w.padding)
 	for n := w.random.Intn(12); n > 0; n-- {
 		value += fmt.Sprintf("%016x", w.random.Int63())
 	}

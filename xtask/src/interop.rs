@@ -9,6 +9,9 @@ use crate::{binary, browser, output, root, run};
 /// The tests that need etcd's next release.
 const NEXT_RELEASE: &str = "etcds_next_release";
 
+/// The tests that need root and a mount namespace, and therefore only run if a filter names them.
+const FILE_SYSTEMS: &str = "file_systems::";
+
 #[derive(clap::Args)]
 pub struct Options {
     /// Look for the tests in this program, such as `wal` or `journal`, or in the unit tests with `lib`. Can be repeated
@@ -43,11 +46,11 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     } else {
         skipped.push(NEXT_RELEASE);
     }
-    if options
-        .filters
-        .iter()
-        .any(|filter| filter.starts_with(browser::TESTS))
-    {
+    let is_named = |tests| options.filters.iter().any(|filter| filter.starts_with(tests));
+    if !is_named(FILE_SYSTEMS) {
+        skipped.push(FILE_SYSTEMS);
+    }
+    if is_named(browser::TESTS) {
         browser::provide(&mut tests)?;
     } else {
         skipped.push(browser::TESTS);

@@ -452,6 +452,15 @@ pub const STEPS: &[Step] = &[
         ..STEP
     },
     Step {
+        name: "tests/file-systems",
+        about: "the flushes per sync on ext4 and XFS, and ten power cuts on each",
+        manner: Waits,
+        time_limit: minutes(15),
+        tools: &[&SERVER, &TESTS, &ROOT, &FAULTS, &ETCD],
+        script: r#"as_root unshare --mount "$XTASK" interop file_systems::"#,
+        ..STEP
+    },
+    Step {
         name: "tests/console",
         about: "the console in a browser",
         manner: WaitsOnline,
@@ -719,6 +728,16 @@ pub const STEPS: &[Step] = &[
         time_limit: minutes(90),
         tools: &[&SERVER, &TESTS, &ETCD],
         script: "xtask interop --long a_history_is_linearizable_while",
+        ..STEP
+    },
+    Step {
+        name: "long/power-cuts",
+        about: "200 power cuts each on ext4 and XFS",
+        runs: &[Release],
+        manner: Waits,
+        time_limit: minutes(90),
+        tools: &[&SERVER, &TESTS, &ROOT, &FAULTS, &ETCD],
+        script: r#"as_root unshare --mount "$XTASK" interop --long file_systems::"#,
         ..STEP
     },
     Step {

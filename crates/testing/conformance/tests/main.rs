@@ -24,6 +24,7 @@ mod doctor;
 mod doctor_commands;
 mod emulation;
 mod failover;
+mod file_systems;
 mod first_minutes;
 mod full_store;
 mod google_cloud;

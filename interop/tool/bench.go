@@ -58,9 +58,14 @@ type bencher struct {
 
 var value256, value1024 = strings.Repeat("v", 256), strings.Repeat("v", 1024)
 
-func putOne(b *bencher, ctx context.Context, c *clientv3.Client, n int64) error {
-	_, err := c.Put(ctx, fmt.Sprintf("bench/%08d", n%100000), value256)
-	return err
+var putOne = putValueOf(256)
+
+func putValueOf(size int) func(*bencher, context.Context, *clientv3.Client, int64) error {
+	value := strings.Repeat("v", size)
+	return func(_ *bencher, ctx context.Context, c *clientv3.Client, n int64) error {
+		_, err := c.Put(ctx, fmt.Sprintf("bench/%08d", n%100000), value)
+		return err
+	}
 }
 
 func kubernetesKey(n int64) string { return fmt.Sprintf("/registry/pods/default/pod-%06d", n) }
@@ -90,9 +95,12 @@ func fill(prefix string, keys int) func(b *bencher) error {
 }
 
 var scenarios = map[string]scenario{
-	"put-1":   {clients: 1, ops: 3000, one: putOne},
-	"put-64":  {clients: 64, ops: 60000, one: putOne},
-	"put-512": {clients: 512, ops: 100000, one: putOne},
+	"put-1":      {clients: 1, ops: 3000, one: putOne},
+	"put-4k-1":   {clients: 1, ops: 3000, one: putValueOf(4096)},
+	"put-256k-8": {clients: 8, ops: 500, one: putValueOf(256 << 10)},
+	"put-32":     {clients: 32, ops: 20000, one: putOne},
+	"put-64":     {clients: 64, ops: 60000, one: putOne},
+	"put-512":    {clients: 512, ops: 100000, one: putOne},
 	"kubernetes-txn-256": {clients: 256, ops: 60000,
 		one: func(b *bencher, ctx context.Context, c *clientv3.Client, n int64) error {
 			key := kubernetesKey(n)

@@ -47,6 +47,28 @@ func latencies(args []string) error {
 	}
 	events := follower.Watch(ctx, "watched", clientv3.WithCreatedNotify())
 	<-events
+	// An API server asks for the store's revision, and then for a progress notification that brings its cache up to it.
+	// We always wait for one, although the API server doesn't if nothing at all has been written since the last one.
+	throughCache := func(client *clientv3.Client) int64 {
+		ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(ctx))
+		defer cancel()
+		watch := client.Watch(ctx, "cached/", clientv3.WithPrefix(), clientv3.WithCreatedNotify())
+		<-watch
+		// etcd ignores progress requests until the store has reached the watch's first revision.
+		check(client.Put(ctx, "key", value256))
+		return median(func() {
+			current, err := client.Get(ctx, "cached", clientv3.WithLimit(1))
+			for reached := int64(0); err == nil && reached < current.Header.Revision; {
+				err = client.RequestProgress(ctx)
+				select {
+				case response := <-watch:
+					reached = response.Header.GetRevision()
+				case <-time.After(trafficProgressPause):
+				}
+			}
+			check(nil, err)
+		})
+	}
 	results := map[string]int64{
 		"leader_put_us":   median(func() { check(leader.Put(ctx, "key", value256)) }),
 		"follower_put_us": median(func() { check(follower.Put(ctx, "key", value256)) }),
@@ -56,6 +78,7 @@ func latencies(args []string) error {
 			<-events
 		}),
 	}
+	results["leader_cache_us"], results["follower_cache_us"] = throughCache(leader), throughCache(follower)
 	// Writes arrive at the pace of an API server, whether or not earlier ones have been answered.
 	pace := time.NewTicker(time.Second / trafficWriteRate)
 	go func() {
@@ -66,6 +89,15 @@ func latencies(args []string) error {
 	}()
 	results["busy_follower_get_us"] = median(func() { check(follower.Get(ctx, "key")) })
 	results["busy_leader_get_us"] = median(func() { check(leader.Get(ctx, "key")) })
+	results["busy_leader_cache_us"], results["busy_follower_cache_us"] = throughCache(leader), throughCache(follower)
+	for n := range 16 {
+		go func() {
+			for ctx.Err() == nil {
+				check(clients[n%2].Put(ctx, "load", value256))
+			}
+		}()
+	}
+	results["flooded_leader_cache_us"], results["flooded_follower_cache_us"] = throughCache(leader), throughCache(follower)
 	if err := context.Cause(ctx); err != nil {
 		return err
 	}

@@ -8,7 +8,9 @@ mod chart;
 mod console;
 mod control_plane;
 mod disturbance;
+mod etcd_tool;
 mod failover;
+mod file_systems;
 mod journal;
 mod large_store;
 mod network;
@@ -45,6 +47,11 @@ const ROWS: &[(usize, &str, &str)] = &[
     (3, network::REGIONS, "round trip of 40 ms"),
     (3, network::ZONES, "round trip of 2.5 ms"),
     (3, network::ELECTIONS, "half an hour with jitter and slow syncs"),
+    (3, network::KUBERNETES_GET, "get by Kubernetes 1.38"),
+    (3, etcd_tool::NAME, "etcd's `benchmark`"),
+    (1, "put-on-ext4", "put on ext4"),
+    (1, "put-on-xfs", "put on XFS"),
+    (1, "put-on-btrfs", "put on Btrfs"),
     (3, traffic::NAME, "traffic of Kubernetes"),
     (1, traffic::NAME, "traffic of Kubernetes"),
     (1, large_store::NAME, "large store"),
@@ -185,8 +192,15 @@ fn is_failover(row: &str) -> bool {
     [failover::KILLED, failover::FROZEN].contains(&row)
 }
 
-fn is_apart(row: &str) -> bool {
-    [network::REGIONS, network::ZONES, network::ELECTIONS].contains(&row)
+fn needs_three_members(row: &str) -> bool {
+    [
+        network::REGIONS,
+        network::ZONES,
+        network::ELECTIONS,
+        network::KUBERNETES_GET,
+        etcd_tool::NAME,
+    ]
+    .contains(&row)
 }
 
 /// The rows to measure: the number of members, and the scenario.
@@ -211,8 +225,10 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
         true => *members == 1 && !protected,
         false if name == replicas::NAME => !protected && !options.console,
         false if is_failover(name) => *members >= 3 && !protected && !options.console,
-        false if is_apart(name) => *members == 3 && !protected && !options.console,
-        false if name == traffic::NAME => !protected && !options.console,
+        false if needs_three_members(name) => *members == 3 && !protected && !options.console,
+        false if name == traffic::NAME || name.starts_with(file_systems::PREFIX) => {
+            !protected && !options.console
+        }
         false => !(is_overload(name) && protected),
     };
     if names.is_empty() {
@@ -221,12 +237,19 @@ fn rows(options: &Options) -> Result<Vec<(usize, String)>, String> {
         let rows = ROWS
             .iter()
             .filter(|row| row.1 != large_store::GROWTH && row.1 != network::ELECTIONS)
+            .filter(|row| !row.1.starts_with(file_systems::PREFIX))
             .filter(|row| size.is_none_or(|size| (row.0 > 1) == (size > 1)))
             .map(|row| (size.unwrap_or(row.0), row.1.to_string()))
             .filter(is_possible);
         return Ok(rows.collect());
     }
-    let default_size = |name: &str| if is_failover(name) || is_apart(name) { 3 } else { 1 };
+    let default_size = |name: &str| {
+        if is_failover(name) || needs_three_members(name) {
+            3
+        } else {
+            1
+        }
+    };
     let rows: Vec<(usize, String)> = names
         .into_iter()
         .map(|name| (size.unwrap_or(default_size(&name)), name))
@@ -295,7 +318,13 @@ pub fn run_all(options: &Options) -> Result<(), String> {
                 .parse()
                 .map_err(|error| format!("--scale: {error}"))?;
             network::elections([&against, &ours], &tool, scale)
-        } else if is_apart(name) {
+        } else if let Some(kind) = name.strip_prefix(file_systems::PREFIX) {
+            binaries.map(|binary| file_systems::measure(binary, &tool, kind, *members))
+        } else if name == etcd_tool::NAME {
+            binaries.map(|binary| etcd_tool::measure(binary, *members))
+        } else if name == network::KUBERNETES_GET {
+            binaries.map(|binary| network::kubernetes_gets(binary, &tool))
+        } else if name == network::REGIONS || name == network::ZONES {
             binaries.map(|binary| network::latencies(binary, &tool, name))
         } else if is_failover(name) {
             median_round(|| binaries.map(|binary| failover::measure(binary, &tool, *members, name)))?
@@ -360,7 +389,7 @@ impl Figure {
     }
 
     fn shown(&self) -> String {
-        let digits = usize::from(self.value < 100.0);
+        let digits = usize::from(self.value < 100.0) + usize::from(self.value < 3.0);
         format!("{:.digits$} {}", self.value, self.unit)
     }
 }

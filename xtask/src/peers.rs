@@ -45,7 +45,7 @@ pub struct Options {
     check: bool,
     /// The programs to build
     #[arg(conflicts_with = "check", default_value = CURRENT_LINE)]
-    #[arg(value_parser = PossibleValuesParser::new(USUAL.into_iter().chain(SUITES).chain([NEXT_LINE, "kubernetes", "kwok"])))]
+    #[arg(value_parser = PossibleValuesParser::new(USUAL.into_iter().chain(SUITES).chain([NEXT_LINE, "benchmark", "kubernetes", "kwok"])))]
     programs: Vec<String>,
 }
 
@@ -76,6 +76,11 @@ pub fn directory() -> PathBuf {
 fn build(name: &str) -> Result<(), String> {
     let interop = root().join("interop");
     match name {
+        "benchmark" => go_build(
+            &interop.join("suites"),
+            name,
+            &["go.etcd.io/etcd/v3/tools/benchmark"],
+        ),
         "fake-gcs-server" => go_build(&interop.join(name), name, &["."]),
         "h2spec" => go_build(
             &interop.join(name),

@@ -13,11 +13,14 @@ use std::time::{Duration, Instant};
 
 use super::disturbance::{output, scenario_during};
 use super::overload::metric;
-use super::{Figure, PeerUrls, Protection, Scratch, Server, field, free_port, start_members, url};
+use super::{
+    Figure, PeerUrls, Protection, Scratch, Server, field, free_port, start_cluster, start_members, url,
+};
 
 pub const REGIONS: &str = "across-regions";
 pub const ZONES: &str = "across-zones";
 pub const ELECTIONS: &str = "elections";
+pub const KUBERNETES_GET: &str = "kubernetes-get";
 
 #[derive(Clone, Copy)]
 struct Delays {
@@ -35,15 +38,6 @@ pub fn latencies(binary: &Path, tool: &Path, row: &str) -> Result<Vec<Figure>, S
         sync: Duration::from_millis(2),
     };
     let dir = Scratch::new()?;
-    let mut servers = start(binary, &dir.0, delays)?;
-    let leader = super::failover::take_leader(&mut servers)?;
-    let text = output(Command::new(tool).args([
-        "latencies",
-        "-endpoint",
-        &leader.url,
-        "-follower",
-        &servers[0].url,
-    ]))?;
     let figures = [
         (": write through the leader", "leader_put_us"),
         (": write through a follower", "follower_put_us"),
@@ -52,8 +46,46 @@ pub fn latencies(binary: &Path, tool: &Path, row: &str) -> Result<Vec<Figure>, S
         (": read through a follower, during writes", "busy_follower_get_us"),
         (": read through the leader, during writes", "busy_leader_get_us"),
     ];
-    let figure = |(detail, name)| Ok(Figure::new(detail, field(&text, name)? / 1000.0, "ms"));
-    figures.into_iter().map(figure).collect()
+    medians(start(binary, &dir.0, delays)?, tool, &figures)
+}
+
+/// Returns the median time for which an API server's get waits for the store, on members without any delays.
+pub fn kubernetes_gets(binary: &Path, tool: &Path) -> Result<Vec<Figure>, String> {
+    let dir = Scratch::new()?;
+    let servers = start_cluster(&|| Command::new(binary), &dir.0, 3, Protection::default())?;
+    let figures = [
+        (": through the leader", "leader_cache_us"),
+        (": through a follower", "follower_cache_us"),
+        (": through the leader, during writes", "busy_leader_cache_us"),
+        (": through a follower, during writes", "busy_follower_cache_us"),
+        (
+            ": through the leader, beside 16 writers",
+            "flooded_leader_cache_us",
+        ),
+        (
+            ": through a follower, beside 16 writers",
+            "flooded_follower_cache_us",
+        ),
+    ];
+    medians(servers, tool, &figures)
+}
+
+/// Runs the tool's `latencies` command. `figures` has the label of each wanted figure, and the tool's name for it.
+fn medians(
+    mut servers: Vec<Server>,
+    tool: &Path,
+    figures: &[(&'static str, &str)],
+) -> Result<Vec<Figure>, String> {
+    let leader = super::failover::take_leader(&mut servers)?;
+    let text = output(Command::new(tool).args([
+        "latencies",
+        "-endpoint",
+        &leader.url,
+        "-follower",
+        &servers[0].url,
+    ]))?;
+    let figure = |&(detail, name)| Ok(Figure::new(detail, field(&text, name)? / 1000.0, "ms"));
+    figures.iter().map(figure).collect()
 }
 
 /// Counts the terms that each of two clusters uses up in half an hour of writes, with jitter and slow syncs. Both run at

@@ -137,9 +137,9 @@ pub fn peer_tasks() {
 /// Three threads each wake a different call on one connection, while the connection collects the woken calls. No
 /// wake-up may be lost.
 pub fn ready_calls() {
-    let ready = Arc::new(ReadyCalls::default());
+    let mut ready = ReadyCalls::default();
     for slot in 0..3 {
-        let waker = ready.waker(slot);
+        let waker = ready.waker(slot).clone();
         std::thread::spawn(move || waker.wake());
     }
     let mut slots = Vec::new();

@@ -171,7 +171,7 @@ pub trait File: Send + Sync {
     fn set_len(&self, len: u64) -> io::Result<()>;
     /// Reserves space for at least `len` bytes, and extends a shorter file. New bytes read as zero.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Writes zeros into reserved space, so that later writes to it can be synced without any metadata. The range must
+    /// Writes zeros into reserved space, so that syncing later writes there needs no metadata update. The range must
     /// begin at a multiple of [`BLOCK_BYTES`], and must hold no data. This only affects speed, so it never extends the
     /// file, reports no errors, and does nothing on file systems where it wouldn't help.
     fn fill_with_zeros(&self, _range: Range<u64>) {}

@@ -229,8 +229,9 @@ impl File for RealFile {
             return;
         }
         let end = range.end.min(self.len().unwrap_or(0));
-        // A longer write would create a large folio, all of which each small append would then make dirty. Direct I/O is
-        // no alternative, since each append would first have to read its block.
+        // Write one block at a time. Linux would cache a longer write as one large unit (a folio), and every small append
+        // would then mark that whole unit as dirty. We can't bypass the cache either, or appends would have to read
+        // their block from the disk first.
         let mut blocks = range.start.div_ceil(BLOCK_BYTES)..end / BLOCK_BYTES;
         if blocks.all(|block| {
             self.write_at(&[0; BLOCK_BYTES as usize], block * BLOCK_BYTES)
@@ -274,7 +275,7 @@ fn overwrites_in_place(file: &fs::File) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|found| matches!(found.f_type, EXT4 | XFS))
 }
 
-/// Lets the device begin on everything from `offset` on, so that the next sync has less to wait for. We don't wait for
+/// Starts writing the pages after `offset` to the disk, so that the next sync has less to wait for. We don't wait for
 /// the result, so any error is left for that sync to report.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]

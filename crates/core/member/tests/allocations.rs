@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::driver::{Driver, config};
 
-/// So many requests share the fixed costs of a batch, and those of the test's driver.
+/// The number of requests in a batch. It is large, so that the allocations for the batch itself hardly count.
 const BATCH: u64 = 256;
 
 #[test]

@@ -27,6 +27,8 @@ pub struct Output {
     place: Option<Place>,
     name: String,
     rotation: Option<Rotation>,
+    /// The size of a regular file after our last write to it.
+    file_bytes: u64,
 }
 
 /// What has become of the file of an [`Output`].
@@ -34,7 +36,7 @@ pub struct Output {
 pub enum Followed {
     /// It still exists, perhaps under another name.
     Kept,
-    /// It is gone with its lines.
+    /// It is gone with its lines, or has been truncated.
     Deleted,
 }
 
@@ -72,6 +74,7 @@ impl Output {
             place,
             name,
             rotation,
+            file_bytes: 0,
         })
     }
 
@@ -80,29 +83,29 @@ impl Output {
     /// # Errors
     /// If that fails. The next call tries again.
     pub fn follow_name(&mut self) -> io::Result<Followed> {
+        let Some(ours) = self.regular_file()? else {
+            return Ok(Followed::Kept);
+        };
+        let has_lost_lines = ours.nlink() == 0 || ours.len() < self.file_bytes;
+        let has_name = std::fs::metadata(&self.name)
+            .is_ok_and(|named| (named.dev(), named.ino()) == (ours.dev(), ours.ino()));
+        if has_lost_lines || !has_name {
+            *self = Output::open_private(&self.name, self.rotation)?;
+        }
+        Ok(if has_lost_lines {
+            Followed::Deleted
+        } else {
+            Followed::Kept
+        })
+    }
+
+    fn regular_file(&self) -> io::Result<Option<std::fs::Metadata>> {
         let file = match &self.place {
             Some(Place::File(file)) => Some(file),
             Some(Place::Rotated(rotated)) => rotated.file(),
             _ => None,
         };
-        let Some(ours) = file
-            .map(File::metadata)
-            .transpose()?
-            .filter(|ours| ours.is_file())
-        else {
-            return Ok(Followed::Kept);
-        };
-        if std::fs::metadata(&self.name)
-            .is_ok_and(|named| (named.dev(), named.ino()) == (ours.dev(), ours.ino()))
-        {
-            return Ok(Followed::Kept);
-        }
-        *self = Output::open_private(&self.name, self.rotation)?;
-        Ok(if ours.nlink() == 0 {
-            Followed::Deleted
-        } else {
-            Followed::Kept
-        })
+        Ok(file.map(File::metadata).transpose()?.filter(|found| found.is_file()))
     }
 
     /// Writes whole lines, of at most a mebibyte in all.
@@ -114,14 +117,16 @@ impl Output {
             Some(place) => place,
             none => none.insert(Place::File(OpenOptions::new().append(true).open(&self.name)?)),
         };
-        match place {
+        let written = match place {
             Place::File(file) => append_all_or_nothing(file, lines),
             Place::Rotated(file) => file.write(lines),
             Place::Journal(journal) => (lines.split_inclusive(|byte| *byte == b'\n'))
                 .try_for_each(|line| journal.write(Level::Info, line)),
             Place::Stdout => io::stdout().write_all(lines).and_then(|()| io::stdout().flush()),
             _ => io::stderr().write_all(lines),
-        }
+        };
+        self.file_bytes = self.regular_file().ok().flatten().map_or(0, |file| file.len());
+        written
     }
 
     /// Makes the lines in a regular file durable.
@@ -223,5 +228,31 @@ impl Sink {
             lines
         };
         (sink, release)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn an_output_reports_lost_lines_once() {
+        fn check(meddle: fn(&Path) -> io::Result<()>, expected: Followed) {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("audit");
+            let mut output = Output::open_private(path.to_str().unwrap(), None).unwrap();
+            output.append(b"old\n").unwrap();
+            meddle(&path).unwrap();
+            assert_eq!(output.follow_name().unwrap(), expected);
+            assert_eq!(output.follow_name().unwrap(), Followed::Kept);
+            output.append(b"new\n").unwrap();
+            assert_eq!(fs::read(path).unwrap(), b"new\n");
+        }
+        check(|path| fs::rename(path, path.with_extension("1")), Followed::Kept);
+        check(|path| fs::remove_file(path), Followed::Deleted);
+        check(|path| fs::write(path, ""), Followed::Deleted);
     }
 }

@@ -105,7 +105,10 @@ impl Output {
             Some(Place::Rotated(rotated)) => rotated.file(),
             _ => None,
         };
-        Ok(file.map(File::metadata).transpose()?.filter(|found| found.is_file()))
+        Ok(file
+            .map(File::metadata)
+            .transpose()?
+            .filter(|found| found.is_file()))
     }
 
     /// Writes whole lines, of at most a mebibyte in all.

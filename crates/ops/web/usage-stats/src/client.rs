@@ -9,8 +9,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// Names of users and user agents are cut to this length.
-pub(crate) const NAME_BYTES_MAX: usize = 64;
+/// User agents and error messages are cut to this length.
+const NAME_BYTES_MAX: usize = 64;
+/// The audit log has to tell users apart, so this is enough for any e-mail address or Kubernetes service account.
+const USER_BYTES_MAX: usize = 512;
 
 /// A client, meaning all connections with the same user, address and user agent. The client controls these strings, so
 /// escape them before displaying them.
@@ -42,7 +44,11 @@ pub(crate) fn cut(bytes: &[u8], bytes_max: usize) -> &[u8] {
 
 /// Converts bytes to a name of limited length, stopping at the first byte that isn't valid UTF-8.
 pub fn name(bytes: &[u8]) -> String {
-    let first = cut(bytes, NAME_BYTES_MAX).utf8_chunks().next();
+    text(bytes, NAME_BYTES_MAX)
+}
+
+fn text(bytes: &[u8], bytes_max: usize) -> String {
+    let first = cut(bytes, bytes_max).utf8_chunks().next();
     first.map_or("", |chunk| chunk.valid()).to_owned()
 }
 
@@ -65,7 +71,7 @@ impl Connection {
     /// Creates a connection. The certificate's `common_name` serves as the user name for requests that have no user.
     pub fn new(address: Option<IpAddr>, agent: &str, common_name: &str) -> Connection {
         let client = Client {
-            user: name(common_name.as_bytes()),
+            user: text(common_name.as_bytes(), USER_BYTES_MAX),
             address: address.map(|address| address.to_canonical()),
             agent: name(agent.as_bytes()),
         };
@@ -83,11 +89,11 @@ impl Connection {
         if user.is_empty() {
             return self.anonymous.clone();
         }
-        let user = cut(user, NAME_BYTES_MAX);
+        let user = cut(user, USER_BYTES_MAX);
         let mut last = self.last.borrow_mut();
         if *last.user != *user {
             let mut client = Client::clone(&last.client);
-            client.user = name(user);
+            client.user = text(user, USER_BYTES_MAX);
             *last = Sender::new(client, user);
         }
         last.clone()
@@ -106,5 +112,23 @@ impl Sender {
             user: user.into(),
             position: Cell::default(),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_longest_service_account_keeps_its_name() {
+        let user = format!("system:serviceaccount:{}:{}", "n".repeat(63), "a".repeat(253));
+        assert_eq!(
+            Connection::new(None, "", "")
+                .sender(user.as_bytes())
+                .client()
+                .user,
+            user
+        );
+        assert_eq!(Connection::new(None, "", &user).sender(b"").client().user, user);
     }
 }

@@ -62,6 +62,8 @@ pub struct Description {
     pub min_ttl: i64,
     /// Why the journal is halted, if it is.
     pub halt: Option<Halt>,
+    /// False from a restart or a failover of the server until the members have accepted its log.
+    pub is_gate_open: bool,
     /// The first row that is kept.
     pub first_row: u64,
     /// The end of the log.

@@ -257,6 +257,7 @@ impl Engine for Tables {
             replaced: cluster.replaced.clone(),
             min_ttl: cluster.min_ttl,
             halt: cluster.halt,
+            is_gate_open: cluster.server == self.server,
             first_row: cluster.first_row,
             last: self.last(),
             snapshots: self.snapshots.values().rev().copied().collect(),

@@ -1,11 +1,12 @@
 //! Calls the journal's functions, and decides whether a commit can be trusted.
 //!
-//! PostgreSQL reports success for some commits that no standby has. If the wait is cancelled, it adds a warning, so any
+//! PostgreSQL reports success for some commits that no standby has. If the wait is cancelled, it adds a warning, and that
 //! warning fails the call. If `synchronous_standby_names` is emptied during the wait, it says nothing at all, so that
-//! setting is read again after the commit. We never cancel a query ourselves: at the deadline, we close the socket.
+//! setting is read again after the commit. We never cancel a query ourselves: at the deadline, we just stop waiting.
 
 use std::fmt::Write;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::{join, join_all};
@@ -23,12 +24,18 @@ use crate::values::{Argument, get};
 /// The format of the tables in `schema.sql`.
 const FORMAT: i32 = 1;
 
+/// The function that adds a row to the log.
+pub(crate) const APPEND: &str = "append";
+
 /// Keeps a statement from waiting for a lock long after we have given up on it, where its function has no timeout of its
 /// own. PostgreSQL evaluates this condition before anything else.
 pub(crate) const WITH_LOCK_TIMEOUT: &str = " WHERE (SELECT set_config('lock_timeout', '3s', true)) <> ''";
 
 /// How often a member looks for a second primary, if nothing else would keep its own from accepting writes.
 const LOOK_AROUND_EVERY: Duration = Duration::from_secs(30);
+
+/// How long an idle session may take to answer, besides the round trips.
+const SPARE_PATIENCE: Duration = Duration::from_millis(50);
 
 /// The call of one function, which is one transaction.
 pub(crate) struct Call<'a> {
@@ -43,13 +50,16 @@ pub(crate) enum Commit {
     Asynchronous,
 }
 
-/// A connection to the primary, which is opened when it is needed and closed after any failure.
+/// A connection to the primary, which is opened when it is needed and replaced after any failure.
 pub(crate) struct Connection {
     pub(crate) settings: Arc<Settings>,
     dialer: Dialer,
     /// The search for a primary. It outlasts a request's deadline, so that a slow login succeeds in the end.
     search: Option<Task<Result<Session, Error>>>,
     session: Option<Session>,
+    /// The session that has last failed, until we have another one. It may be the only one to be had, for example because
+    /// the stall that made it fail has also used up the server's `max_connections`.
+    spare: Option<Session>,
     /// Ends once a new connection would be refused, or would lead to another server than the session's.
     lookout: Option<Task<()>>,
     /// Whether the session has been found to have a journal's schema in our format.
@@ -70,6 +80,7 @@ impl Connection {
             settings,
             search: None,
             session: None,
+            spare: None,
             lookout: None,
             is_checked: false,
             last_took: Duration::ZERO,
@@ -90,7 +101,11 @@ impl Connection {
             None => {
                 self.lookout = None;
                 let found = timeout(if is_main { limit } else { Duration::MAX }, self.connect()).await;
-                let session = found.unwrap_or_else(|_| Err(self.dialer.problem()))?;
+                let session = match found.unwrap_or_else(|_| Err(self.dialer.problem())) {
+                    Ok(session) => session,
+                    Err(error) => self.revive_spare().await.ok_or(error)?,
+                };
+                self.spare = None;
                 (self.is_checked, self.opened_in) = (false, Some(session.connect_time));
                 session
             }
@@ -118,15 +133,28 @@ impl Connection {
             }
         };
         if result.is_ok() {
-            self.dialer.failures.fill(0);
+            self.dialer.failures.clear();
             (self.session, self.search, self.last_took) = (Some(session), None, began.elapsed());
         } else {
             self.lookout = None;
-            for (host, failures) in settings.hosts.iter().zip(&mut self.dialer.failures) {
-                *failures = failures.saturating_add((*host == session.host).into());
+            self.dialer.note_failure(&session);
+            // Closing the socket is what keeps an append from arriving long after its clients have given up.
+            if is_main && self.session.is_none() && !session.is_appending.load(Ordering::Relaxed) {
+                self.spare = Some(session);
             }
         }
         result
+    }
+
+    /// Takes the spare session if it has finished its old statements.
+    async fn revive_spare(&mut self) -> Option<Session> {
+        let spare = self.spare.as_ref()?;
+        let answer = timeout(
+            SPARE_PATIENCE + spare.connect_time,
+            spare.client.batch_execute("SELECT"),
+        )
+        .await;
+        self.spare.take_if(|_| matches!(answer, Ok(Ok(()))))
     }
 
     /// Waits for the current search, or begins one. The search goes on if the caller stops waiting.
@@ -231,6 +259,10 @@ fn check_server(session: &Session, settings: &Settings) -> Result<(), Error> {
     if settings.needs_standby && is_alone {
         return Err(unavailable(errors::NO_STANDBY));
     }
+    // When `synchronous_standby_names` has just been set, commits only begin to wait once the checkpointer has noticed.
+    if session.server.lacks_standby(settings) {
+        return Err(errors::standby_is_silent(&session.host));
+    }
     // Where commits need a standby, only one primary can make any.
     let mut rivals = session.rivals.iter().filter(|_| !settings.needs_standby);
     match rivals.find(|rival| is_alone || rival.server.commits_alone) {
@@ -263,7 +295,11 @@ async fn run(
         query.push(')');
         query.push_str(if is_main { "" } else { WITH_LOCK_TIMEOUT });
         let arguments: Vec<_> = call.arguments.iter().map(Argument::typed).collect();
-        client.query_typed_one(&query, &arguments).await
+        let appends = call.function == APPEND;
+        session.is_appending.fetch_or(appends, Ordering::Relaxed);
+        let row = client.query_typed_one(&query, &arguments).await;
+        session.is_appending.fetch_and(!appends, Ordering::Relaxed);
+        row
     }));
     let afterwards = async {
         match commit == Commit::Synchronous && settings.needs_standby {
@@ -284,11 +320,7 @@ async fn run(
                 if let Ok(row) = client.query_typed_one(&unblock, &[]).await
                     && get(&row, "waits")?
                 {
-                    return Err(unavailable(format!(
-                        "PostgreSQL at {}: {}",
-                        session.host,
-                        errors::STANDBY_IS_SILENT
-                    )));
+                    return Err(errors::standby_is_silent(&session.host));
                 }
             }
             return Err(explain(&error, &session.host, &settings.schema));

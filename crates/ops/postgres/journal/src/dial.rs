@@ -1,6 +1,7 @@
 //! Finds the primary among the hosts of the URL.
 
 use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::errors::unavailable;
-use crate::session::{Notifications, Session};
+use crate::session::{Notifications, Server, Session};
 use crate::settings::{Host, Settings};
 
 /// How long to wait for the other hosts once a primary has answered. One of them may have replaced it.
@@ -29,6 +30,8 @@ const NOTIFICATION_PATIENCE: Duration = Duration::from_millis(500);
 /// After this many failures, a primary loses its turn even to one with an older timeline. It may be a standby that was
 /// promoted by mistake.
 const FAILURES_PER_TURN: u32 = 3;
+/// How many failures we remember.
+const FAILURES_MAX: usize = 32;
 /// How many addresses of one host name we try.
 const ADDRESSES_MAX: usize = 8;
 
@@ -36,8 +39,8 @@ const ADDRESSES_MAX: usize = 8;
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub(crate) settings: Arc<Settings>,
-    /// For each host, the calls that have failed there since a call last succeeded anywhere.
-    pub(crate) failures: Vec<u32>,
+    /// The server of each call that has failed since a call last succeeded, oldest first.
+    pub(crate) failures: VecDeque<Server>,
     /// How long the last connection took to open.
     pub(crate) connect_time: Duration,
     /// `None` if we don't want notifications.
@@ -51,17 +54,18 @@ pub(crate) struct Dialer {
 /// Decides between several primaries. The fields are compared from top to bottom, and the lowest rank wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    lacks_standby: bool,
     /// See [`FAILURES_PER_TURN`].
     turns_lost: u32,
     timeline: Reverse<u32>,
     failures: u32,
-    place_in_url: usize,
+    place_in_url: Option<usize>,
 }
 
 impl Dialer {
     pub(crate) fn new(settings: Arc<Settings>, notifications: Option<Notifications>) -> Dialer {
         Dialer {
-            failures: vec![0; settings.hosts.len()],
+            failures: VecDeque::new(),
             connect_time: Duration::ZERO,
             errors: Arc::new(Mutex::new(vec![None; settings.hosts.len()])),
             settings,
@@ -70,7 +74,7 @@ impl Dialer {
         }
     }
 
-    /// Connects to all hosts at once, and keeps the primary with the highest timeline. A replaced primary can't confirm a
+    /// Connects to all hosts at once, and keeps the primary with the lowest [`Rank`]. A replaced primary can't confirm a
     /// round, so a wrong choice only costs time.
     pub(crate) async fn primary(self) -> Result<Session, Error> {
         let began = Instant::now();
@@ -84,20 +88,12 @@ impl Dialer {
             && let Ok(Some((at, result))) = timeout_at(deadline, attempts.next()).await
         {
             is_silent[at] = false;
-            let failures = self.failures[at];
             // How much longer we wait for the hosts that are still silent.
             let patience = match result {
                 Ok(session) => {
-                    let rank = Rank {
-                        turns_lost: failures / FAILURES_PER_TURN,
-                        timeline: Reverse(session.server.timeline),
-                        failures,
-                        place_in_url: at,
-                    };
-                    let least = self.patience_for_rivals(&session);
-                    primaries.push((rank, session));
-                    // The more often this very server has failed us, the longer a slow successor is worth waiting for.
-                    least.max(OTHERS_PATIENCE * (1 + 2 * failures.min(10)))
+                    let patience = self.patience(&session).max(OTHERS_PATIENCE);
+                    primaries.push(session);
+                    patience
                 }
                 Err(error) => {
                     let is_retryable = error.kind != ErrorKind::Misconfigured;
@@ -112,10 +108,7 @@ impl Dialer {
             deadline = deadline.min(Instant::now() + patience);
         }
         drop(attempts);
-        primaries.sort_by_key(|(rank, _)| *rank);
-        let mut primaries = primaries.into_iter().map(|(_, session)| session);
-        let mut session = primaries.next().ok_or_else(|| self.problem())?;
-        primaries.for_each(|other| session.note_rival(other));
+        let mut session = self.best(primaries).ok_or_else(|| self.problem())?;
         if session.is_pooled && self.notifications.is_some() {
             session.pooler_notifies = match self.pooler_notifies {
                 None => self.try_notification(&session).await,
@@ -125,13 +118,47 @@ impl Dialer {
         Ok(session)
     }
 
-    /// If a server may commit without a standby, only we can keep the members from writing to two primaries, so we wait
-    /// longer for the others. We can't wait for ever, because a dead server looks the same as a slow one.
-    fn patience_for_rivals(&self, found: &Session) -> Duration {
-        match found.server.commits_alone && !self.settings.needs_standby {
+    pub(crate) fn note_failure(&mut self, session: &Session) {
+        self.failures.push_back(session.server);
+        if self.failures.len() > FAILURES_MAX {
+            self.failures.pop_front();
+        }
+    }
+
+    fn rank(&self, session: &Session) -> Rank {
+        let server = &session.server;
+        // A new primary counts as another server once its standbys have found it, so it isn't blamed for their absence.
+        let failures = self.failures.iter().filter(|it| *it == server).count() as u32;
+        Rank {
+            lacks_standby: server.lacks_standby(&self.settings),
+            turns_lost: failures / FAILURES_PER_TURN,
+            timeline: Reverse(server.timeline),
+            failures,
+            place_in_url: self.settings.hosts.iter().position(|host| *host == session.host),
+        }
+    }
+
+    /// Picks one of the primaries, and records the others as its rivals.
+    fn best(&self, mut primaries: Vec<Session>) -> Option<Session> {
+        primaries.sort_by_key(|session| self.rank(session));
+        primaries.into_iter().reduce(|mut best, other| {
+            best.note_rival(other);
+            best
+        })
+    }
+
+    /// How long to wait for other primaries once we have `found` one. We can't wait for ever, because a dead server looks
+    /// the same as a slow one.
+    fn patience(&self, found: &Session) -> Duration {
+        // If a server may commit without a standby, only we can keep the members from writing to two primaries.
+        let least = match found.server.commits_alone && !self.settings.needs_standby {
             true => RIVALS_PATIENCE + found.connect_time,
             false => Duration::ZERO,
-        }
+        };
+        // The more often this very server has failed us, the longer a slow successor is worth waiting for.
+        let rank = self.rank(found);
+        let doubts = 2 * rank.failures.min(10) + u32::from(rank.lacks_standby);
+        least.max(OTHERS_PATIENCE * doubts)
     }
 
     /// How long a host may take to answer before we consider it silent.
@@ -215,13 +242,15 @@ impl Dialer {
         let (mut session, others) = select_ok(attempts).await?;
         session.connect_time = began.elapsed();
         let mut others = FuturesUnordered::from_iter(others);
-        let until = Instant::now() + self.patience_for_rivals(&session);
+        let until = Instant::now() + self.patience(&session);
+        let mut primaries = vec![session];
         while let Ok(Some(result)) = timeout_at(until, others.next()).await {
-            if let Ok(other) = result {
-                session.note_rival(other);
+            if let Ok(mut other) = result {
+                other.connect_time = began.elapsed();
+                primaries.push(other);
             }
         }
-        Ok(session)
+        Ok(self.best(primaries).expect("one primary has answered"))
     }
 
     /// Finds out whether a pooler passes notifications on. One in transaction mode doesn't, and would log a warning for

@@ -6,9 +6,6 @@ pub(crate) const NO_STANDBY: &str = "PostgreSQL has no synchronous standby, so a
     Set synchronous_standby_names and max_wal_senders, or use --journal-durability=server if there is only one server or \
     the service replicates its disks";
 
-pub(crate) const STANDBY_IS_SILENT: &str = "commits are waiting for a synchronous standby. Check that the standbys are \
-    running and connected, and that this server hasn't been replaced in a failover";
-
 /// We only repeat this much of a server's message.
 const TEXT_CHARS_MAX: usize = 500;
 
@@ -31,6 +28,13 @@ pub(crate) fn unavailable(message: impl Into<String>) -> Error {
 
 pub(crate) fn unexpected() -> Error {
     unavailable("the journal's tables or functions have been changed by hand, and no longer work")
+}
+
+pub(crate) fn standby_is_silent(host: &dyn std::fmt::Display) -> Error {
+    unavailable(format!(
+        "PostgreSQL at {host}: commits are waiting for a synchronous standby. Check that the standbys are running and \
+         connected, and that this server hasn't been replaced in a failover"
+    ))
 }
 
 pub(crate) fn two_primaries(one: &dyn std::fmt::Display, other: &dyn std::fmt::Display) -> String {

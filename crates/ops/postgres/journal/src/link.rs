@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_postgres::Row;
 use types::LeaseId;
 
-use crate::connection::{Call, Commit, Connection};
+use crate::connection::{APPEND, Call, Commit, Connection};
 use crate::errors::{unavailable, unexpected};
 use crate::reports::Event;
 use crate::settings::Settings;
@@ -144,7 +144,7 @@ fn append_step<'a>(from: &'a Caller, append: &'a Append) -> Call<'a> {
         Argument::Numbers(expiries.map(|expiries| lease_numbers(&expiries.leases))),
         number(expiries.map(|expiries| expiries.decided_at)),
     ]);
-    let function = "append";
+    let function = APPEND;
     Call { function, arguments }
 }
 

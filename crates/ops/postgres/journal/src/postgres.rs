@@ -11,7 +11,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 use types::{ClusterId, LogIndex, Lookup};
 
-use crate::connection::{Call, Commit, Connection, check_format};
+use crate::connection::{Call, Commit, Connection, WITH_LOCK_TIMEOUT, check_format};
 use crate::errors::{NOT_INSTALLED, code_of, explain, unavailable, unexpected};
 use crate::reports::ServerStatus;
 use crate::server_status::server_status;
@@ -79,8 +79,8 @@ impl Postgres {
         get(&self.call(function, Commit::Asynchronous, arguments)?, function)
     }
 
-    /// Runs a statement that relies on `upgrade.sql`, and returns its row. Without the upgrade, there is none.
-    fn query_upgraded(&mut self, query: &str, arguments: &[Argument<'_>]) -> Result<Option<Row>, Error> {
+    /// Runs a statement, and returns its row. There is none if it relies on `upgrade.sql`, and that hasn't been installed.
+    fn query_optional(&mut self, query: &str, arguments: &[Argument<'_>]) -> Result<Option<Row>, Error> {
         let arguments: Vec<_> = arguments.iter().map(Argument::typed).collect();
         let work = async |session: &Session, settings: &Settings| {
             let result = session.client.query_typed(query, &arguments).await;
@@ -102,7 +102,7 @@ impl Postgres {
         self.block_on(async |connection| connection.with_session(TIMEOUT, create_schema).await)
     }
 
-    /// Adds what a schema from version 1.1.0 lacks, which only its owner may do. The journal also works without that.
+    /// Adds what the schema of an older version lacks, which only its owner may do. The journal also works without that.
     pub fn upgrade_schema(&mut self) -> Result<(), Error> {
         self.block_on(async |connection| connection.with_session(TIMEOUT, upgrade_schema).await)
     }
@@ -112,7 +112,7 @@ impl Postgres {
         let schema = self.connection.settings.quoted_schema();
         let query = format!("SELECT FROM {schema}.backup_target WHERE digest = $1");
         Ok(self
-            .query_upgraded(&query, &[Argument::Text(digest.to_owned())])?
+            .query_optional(&query, &[Argument::Text(digest.to_owned())])?
             .is_some())
     }
 
@@ -123,7 +123,7 @@ impl Postgres {
             "INSERT INTO {schema}.backup_target SELECT $1 FROM set_config('synchronous_commit', 'off', true)
              ON CONFLICT DO NOTHING"
         );
-        self.query_upgraded(&query, &[Argument::Text(digest.to_owned())])
+        self.query_optional(&query, &[Argument::Text(digest.to_owned())])
             .map(drop)
     }
 
@@ -168,7 +168,7 @@ async fn create_schema(session: &Session, settings: &Settings) -> Result<(), Err
 async fn upgrade_schema(session: &Session, settings: &Settings) -> Result<(), Error> {
     // The new tables prove nothing, because restoring an old dump over the schema leaves them in place.
     const UPGRADED: &str = "SELECT FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
-        WHERE nspname = $1 AND proname = 'trim_log' AND prosrc LIKE '%keep_fingerprints%'";
+        WHERE nspname = $1 AND proname = 'found_journal' AND prosrc LIKE '%NOWAIT%'";
     let client = &session.client;
     let schema = settings.quoted_schema();
     let failed = |error| explain(&error, &session.host, &settings.schema);
@@ -200,7 +200,12 @@ impl Engine for Postgres {
         let snapshots = get::<Vec<&[u8]>>(&row, "snapshots")?
             .into_iter()
             .map(values::snapshot);
+        let schema = self.connection.settings.quoted_schema();
+        let gate = format!(
+            "SELECT FROM {schema}.cluster{WITH_LOCK_TIMEOUT} AND server = pg_postmaster_start_time()"
+        );
         Ok(Description {
+            is_gate_open: self.query_optional(&gate, &[])?.is_some(),
             cluster_id: ClusterId(get::<i64>(&row, "id")? as u64),
             replaced: get::<Vec<i64>>(&row, "replaced")?
                 .into_iter()
@@ -231,7 +236,7 @@ impl Engine for Postgres {
         let schema = self.connection.settings.quoted_schema();
         let query = format!("SELECT {schema}.fingerprint($1) AS own WHERE {schema}.fingerprint($2) = $3");
         let expected = snapshot.fingerprint();
-        let row = self.query_upgraded(&query, &[number(own.row), number(snapshot.row), bytes(&expected)])?;
+        let row = self.query_optional(&query, &[number(own.row), number(snapshot.row), bytes(&expected)])?;
         let fingerprint: Option<&[u8]> = match &row {
             Some(row) => get(row, "own")?,
             None => None,

@@ -337,31 +337,6 @@ LANGUAGE plpgsql SET search_path FROM CURRENT SET lock_timeout = '5s' AS $$ BEGI
     RETURN true;
 END $$;
 
-CREATE FUNCTION found_journal(needs_standby boolean, cluster_id bigint, in_min_ttl bigint, replaces boolean,
-                              upload_id bigint, in_chunks bigint, in_size bigint, in_sha256 bytea, at_chain bytea,
-                              at_index bigint, at_term bigint) RETURNS boolean
-LANGUAGE plpgsql SET search_path FROM CURRENT SET lock_timeout = '5s' AS $$
-DECLARE old cluster; is_complete boolean;
-BEGIN
-    PERFORM take_fence(-1, needs_standby);
-    IF NOT replaces AND EXISTS (SELECT FROM cluster) THEN RETURN false; END IF;
-    -- Without this, a member could see the old cluster ID together with the new log, and halt the new journal.
-    LOCK TABLE member IN EXCLUSIVE MODE;
-    is_complete := is_uploaded(upload_id, in_chunks);
-    PERFORM commit_synchronously(needs_standby);
-    IF NOT is_complete THEN RETURN false; END IF;
-    DELETE FROM cluster RETURNING * INTO old;
-    INSERT INTO cluster VALUES (cluster_id, CASE WHEN old.id IS NULL THEN '{}' ELSE old.replaced || old.id END,
-        in_min_ttl, 0, pg_postmaster_start_time(), NULL);
-    DELETE FROM member;
-    DELETE FROM snapshot;
-    TRUNCATE log;
-    INSERT INTO log VALUES (0, at_index, at_term, 0, 0, at_chain, '', '{}', '');
-    INSERT INTO snapshot SELECT 0, upload_id, 0, in_chunks, in_size, place(l), in_sha256 FROM log l;
-    UPDATE upload SET id = NULL;
-    RETURN true;
-END $$;
-
 CREATE FUNCTION seal(needs_standby boolean) RETURNS void
 LANGUAGE plpgsql SET search_path FROM CURRENT SET lock_timeout = '5s' AS $$ BEGIN
     PERFORM take_fence(-1, needs_standby), the_cluster();

@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -42,8 +42,10 @@ pub(crate) struct Session {
     /// Whether the pooler passes notifications on, if we know.
     pub(crate) pooler_notifies: Option<bool>,
     pub(crate) connect_time: Duration,
-    /// The first warning from the server that nobody has looked at.
+    /// The first warning about a wait for a standby that nobody has looked at.
     pub(crate) warning: Arc<Mutex<Option<String>>>,
+    /// Whether an append may not have reached the server yet.
+    pub(crate) is_appending: AtomicBool,
     /// A channel of this session's own, whose notifications wake `tested`.
     pub(crate) test_channel: String,
     pub(crate) tested: Arc<Notify>,
@@ -51,7 +53,7 @@ pub(crate) struct Session {
 }
 
 /// A primary, as it was at the login.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Server {
     /// Identifies the server's process.
     pub(crate) started: SystemTime,
@@ -59,6 +61,13 @@ pub(crate) struct Server {
     pub(crate) timeline: u32,
     pub(crate) commits_alone: bool,
     pub(crate) has_standbys: bool,
+}
+
+impl Server {
+    /// Whether it had no standby that could have confirmed a commit, although `settings` demand one.
+    pub(crate) fn lacks_standby(&self, settings: &Settings) -> bool {
+        settings.needs_standby && (self.commits_alone || !self.has_standbys)
+    }
 }
 
 /// A second primary.
@@ -196,6 +205,7 @@ async fn log_in(
         pooler_notifies: None,
         connect_time: Duration::ZERO,
         warning,
+        is_appending: AtomicBool::new(false),
         test_channel,
         tested,
         _reader: reader,
@@ -205,12 +215,14 @@ async fn log_in(
 /// The query for the facts in a [`Server`]. Its timeline is null on a standby.
 fn server_query(settings: &Settings) -> String {
     // Some hosted services don't have the WAL functions, but they also have only one address.
-    let (timeline, has_standbys) = match settings.hosts.len() {
-        1 => ("''", "false"),
-        _ => (
-            "left(pg_walfile_name(pg_current_wal_lsn()), 8)",
-            "EXISTS (SELECT FROM pg_stat_replication)",
-        ),
+    let has_choice = settings.hosts.len() > 1;
+    let timeline = match has_choice {
+        true => "left(pg_walfile_name(pg_current_wal_lsn()), 8)",
+        false => "''",
+    };
+    let has_standbys = match has_choice || settings.needs_standby {
+        true => "EXISTS (SELECT FROM pg_stat_replication)",
+        false => "false",
     };
     format!(
         "SELECT CASE WHEN NOT pg_is_in_recovery() THEN {timeline} END AS timeline, {has_standbys} AS has_standbys,
@@ -231,8 +243,10 @@ struct Inbox {
 impl Inbox {
     fn handle_message(&self, message: AsyncMessage) {
         match message {
+            // Other warnings, such as those about wraparound, have the same SQLSTATE, and the texts may be translated.
             AsyncMessage::Notice(notice)
-                if notice.parsed_severity().is_none_or(|it| it == Severity::Warning) =>
+                if notice.parsed_severity().is_none_or(|it| it == Severity::Warning)
+                    && notice.file().is_none_or(|file| file.ends_with("syncrep.c")) =>
             {
                 lock(&self.warning).get_or_insert_with(|| notice.message().to_owned());
             }

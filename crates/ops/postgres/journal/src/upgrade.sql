@@ -1,4 +1,4 @@
--- The parts of the schema that version 1.1.0 lacked. They are installed while members run, so this script can be
+-- The parts of the schema that are newer than 1.1.0. They are installed while members run, so this script can be
 -- repeated, blocks no round, and leaves the format as it is. Members of 1.1.0 call the new `trim_log` too.
 
 -- The new objects must have the same owner as the old ones, even if we have only inherited its rights.
@@ -60,5 +60,36 @@ BEGIN
     IF newest IS NULL THEN RETURN false; END IF;
     PERFORM keep_fingerprints(oldest.number, newest);
     DELETE FROM log WHERE number BETWEEN oldest.number AND newest;
+    RETURN true;
+END $$;
+
+CREATE OR REPLACE FUNCTION found_journal(needs_standby boolean, cluster_id bigint, in_min_ttl bigint, replaces boolean,
+                                         upload_id bigint, in_chunks bigint, in_size bigint, in_sha256 bytea, at_chain bytea,
+                                         at_index bigint, at_term bigint) RETURNS boolean
+LANGUAGE plpgsql SET search_path FROM CURRENT SET lock_timeout = '5s' AS $$
+DECLARE old cluster; is_complete boolean;
+BEGIN
+    PERFORM take_fence(-1, needs_standby);
+    IF NOT replaces AND EXISTS (SELECT FROM cluster) THEN RETURN false; END IF;
+    -- Without this, a member could see the old cluster ID together with the new log, and halt the new journal.
+    LOCK TABLE member IN EXCLUSIVE MODE;
+    is_complete := is_uploaded(upload_id, in_chunks);
+    PERFORM commit_synchronously(needs_standby);
+    IF NOT is_complete THEN RETURN false; END IF;
+    DELETE FROM cluster RETURNING * INTO old;
+    INSERT INTO cluster VALUES (cluster_id, CASE WHEN old.id IS NULL THEN '{}' ELSE old.replaced || old.id END,
+        in_min_ttl, 0, pg_postmaster_start_time(), NULL);
+    DELETE FROM member;
+    DELETE FROM snapshot;
+    BEGIN
+        LOCK TABLE log NOWAIT;
+        TRUNCATE log;
+    EXCEPTION WHEN lock_not_available THEN
+        -- This is slower, but doesn't wait for readers such as pg_dump. The old journal is sealed by now.
+        DELETE FROM log;
+    END;
+    INSERT INTO log VALUES (0, at_index, at_term, 0, 0, at_chain, '', '{}', '');
+    INSERT INTO snapshot SELECT 0, upload_id, 0, in_chunks, in_size, place(l), in_sha256 FROM log l;
+    UPDATE upload SET id = NULL;
     RETURN true;
 END $$;

@@ -4,9 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use journal::{Event, Postgres};
-use journal_protocol::{Engine, ErrorKind, Response, Upload};
+use journal_protocol::{Engine, ErrorKind, Founding, Response, Upload};
 use local_postgres::{Cluster, OldPrimary};
-use types::Lookup;
+use types::{ClusterId, Lookup};
 
 use crate::support::{LONG, Member, assert_fails, create, eventually, first, single, start};
 
@@ -18,6 +18,13 @@ fn start_with_member(standbys: usize) -> (Cluster, config::Journal, Member) {
     create(&journal).unwrap();
     let member = Member::join(&journal, 1);
     (cluster, journal, member)
+}
+
+/// Makes commits wait although a standby is connected.
+fn ignore_standbys(cluster: &Cluster) {
+    cluster.set(0, "synchronous_standby_names", "nobody").unwrap();
+    let is_ignored = "SELECT bool_and(sync_state = 'async') FROM pg_stat_replication";
+    cluster.wait_until(0, is_ignored).unwrap();
 }
 
 fn waiting(cluster: &Cluster) -> usize {
@@ -55,11 +62,14 @@ fn a_cancelled_wait_for_a_standby_fails_the_round() {
 #[ignore = "needs PostgreSQL"]
 fn a_row_that_a_restart_has_made_visible_still_waits_for_a_standby() {
     let (mut cluster, journal, mut member) = start_with_member(1);
-    cluster.detach(1).unwrap();
+    ignore_standbys(&cluster);
     member.send_round(Some("a"), LONG);
     assert_waits(&cluster, &member, 1);
     cluster.restart(0).unwrap();
     member.response().unwrap_err();
+    cluster
+        .wait_until(0, "SELECT count(*) = 1 FROM pg_stat_replication")
+        .unwrap();
     assert_eq!(
         cluster.sql(0, "SELECT max(number) FROM mainstay.log").unwrap(),
         "1"
@@ -72,7 +82,7 @@ fn a_row_that_a_restart_has_made_visible_still_waits_for_a_standby() {
         assert!(!export.is_finished());
         waiting(&cluster) == 2
     });
-    cluster.attach(1).unwrap();
+    cluster.set(0, "synchronous_standby_names", "*").unwrap();
     assert!(matches!(member.response().unwrap(), Response::Resumed { .. }));
     assert_eq!(export.join().unwrap().unwrap().unwrap().rows[0].data, "a");
 }
@@ -261,7 +271,7 @@ fn old_transaction_ids_and_a_crowded_database_are_reported() {
 #[ignore = "needs PostgreSQL"]
 fn a_member_that_retries_leaves_one_waiting_backend_and_learns_why() {
     let (cluster, _, mut member) = start_with_member(1);
-    cluster.detach(1).unwrap();
+    ignore_standbys(&cluster);
     member.send_round(Some("a"), Duration::from_secs(1));
     member.response().unwrap_err();
     eventually("the commit waits", || waiting(&cluster) == 1);
@@ -316,6 +326,10 @@ fn a_standby_that_was_promoted_by_mistake_does_not_capture_the_members() {
     let mut member = Member::new(&journal, 2);
     assert!((0..10).any(|_| member.resume(Duration::from_secs(1)).is_ok()));
     assert_eq!(member.write("a"), Ok(1));
+    // Nothing that a starting member asks would fail on the wrong server.
+    eventually("a new connection leads to the real primary", || {
+        Postgres::new(&journal).unwrap().describe().unwrap().last.row == 1
+    });
 }
 
 #[test]
@@ -375,7 +389,7 @@ fn trimmed_rows_are_vouched_for_after_an_upgrade_but_not_by_another_log() {
             .sql(0, &format!("SET search_path = {}; {text}", journal.schema))
             .unwrap()
     };
-    sql("DROP TABLE trimmed; DROP FUNCTION fingerprint, trim_log");
+    sql("DROP TABLE trimmed; DROP FUNCTION fingerprint, trim_log, found_journal");
     assert!(matches!(
         engine.shares_log(&first(), &first()),
         Ok(Lookup::Unknown(_))
@@ -395,4 +409,58 @@ fn trimmed_rows_are_vouched_for_after_an_upgrade_but_not_by_another_log() {
         engine.shares_log(&first(), &last),
         Ok(Lookup::Unknown(_))
     ));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_slow_commit_does_not_cost_the_last_connection() {
+    let (cluster, _, mut member) = start_with_member(1);
+    cluster.sql(0, "ALTER ROLE mainstay CONNECTION LIMIT 0").unwrap();
+    cluster.detach(1).unwrap();
+    member.send_round(None, Duration::from_secs(1));
+    member.response().unwrap_err();
+    cluster.attach(1).unwrap();
+    eventually("the member resumes", || {
+        member.resume(Duration::from_secs(2)).is_ok()
+    });
+    assert_eq!(member.write("a"), Ok(1));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn nothing_is_committed_on_a_server_that_has_no_standby_at_the_login() {
+    let (cluster, journal, _) = start_with_member(1);
+    cluster.detach(1).unwrap();
+    cluster
+        .wait_until(0, "SELECT count(*) = 0 FROM pg_stat_replication")
+        .unwrap();
+    assert_fails(Member::new(&journal, 2).resume(LONG), "synchronous standby");
+    assert_eq!(waiting(&cluster), 0);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_warning_about_something_else_fails_no_round() {
+    let (cluster, _, mut member) = start_with_member(1);
+    let nag = "CREATE FUNCTION nag() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE WARNING 'vacuum'; RETURN NULL; END $$;
+        CREATE TRIGGER nag AFTER INSERT ON mainstay.log EXECUTE FUNCTION nag()";
+    cluster.sql(0, nag).unwrap();
+    assert_eq!(member.write("a"), Ok(1));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn a_journal_can_be_replaced_during_a_dump() {
+    let cluster = start(0);
+    let mut engine = create(&single(&cluster.url())).unwrap();
+    let mut dump = cluster.session(0).unwrap();
+    dump.sql("BEGIN; LOCK TABLE mainstay.log IN ACCESS SHARE MODE")
+        .unwrap();
+    let founding = Founding {
+        cluster_id: ClusterId(8),
+        min_ttl: 2,
+        snapshot: Upload::begin(&mut engine, 2, first()).unwrap().snapshot(),
+        replaces: true,
+    };
+    assert_eq!(engine.found(&founding), Ok(true));
 }

@@ -775,6 +775,7 @@ fn a_cache_with_lost_writes_survives_whatever_keeps_it_from_halting_the_journal(
         cluster.wait(1);
         let disk = cluster.kill(0);
         cluster.tables = standby;
+        cluster.tables.server += 1;
         let spoil = |name| {
             let file = disk.open(&settings().data_dir.join(name), Open::Write).unwrap();
             file.write_at(&[0xff; 8192], 0).unwrap();
@@ -790,6 +791,10 @@ fn a_cache_with_lost_writes_survives_whatever_keeps_it_from_halting_the_journal(
             cluster.kill(0);
             cluster.start(disk.clone()).unwrap();
             cluster.until(|cluster| cluster.has_logged(0, "the journal is halted"));
+            assert!(
+                cluster.nodes[0].driver.member.shared.withholds_data().is_some(),
+                "its users may be outdated"
+            );
             cluster.kill(0);
             found(&mut cluster.tables, 9);
         }
@@ -861,4 +866,30 @@ fn the_next_leader_stores_the_snapshot_for_a_new_cluster_version() {
     );
     cluster.nodes[0].is_cut_off = true;
     cluster.until(|cluster| cluster.has_logged(1, "stored a snapshot"));
+}
+
+#[test]
+fn a_member_that_has_run_on_a_copy_of_the_database_cannot_halt_the_original() {
+    let mut cluster = Cluster::of(1);
+    let mut copy = Cluster {
+        tables: cluster.tables.clone(),
+        nodes: Vec::new(),
+        starts: 10,
+    };
+    copy.join(MemDisk::new().shared());
+    copy.call(0, put("k", "trial")).unwrap();
+    copy.wait(1);
+    assert!(matches!(cluster.start(copy.kill(0)), Err(Error::Refused(_))));
+    cluster.call(0, put("k", "v")).unwrap();
+}
+
+#[test]
+fn frequent_outages_keep_no_short_lease_alive() {
+    let mut cluster = Cluster::of(1);
+    cluster.call(0, grant(1, 5)).unwrap();
+    for is_cut_off in [true, false].repeat(5) {
+        cluster.nodes[0].is_cut_off = is_cut_off;
+        cluster.wait(4);
+    }
+    assert!(!cluster.has_lease(0, 1));
 }

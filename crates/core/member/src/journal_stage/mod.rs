@@ -58,7 +58,7 @@ use roster::Roster;
 use session::Session;
 use snapshots::Snapshots;
 
-/// A member without a confirmed round for this long reports that it has no leader.
+/// A member without a confirmed round for this long reports that it has no leader, unless rounds are always slow.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
 /// A reconnection to the same server counts as an outage if the last contact is longer ago than this. Shorter breaks
 /// only postpone the leases that are about to expire, or a load balancer that often closes connections would keep them
@@ -86,6 +86,8 @@ pub(crate) struct Start {
     pub(crate) position: Position,
     /// Whether `position` is missing from the log. It is then only evidence, and the data file may end before it.
     pub(crate) is_lost: bool,
+    /// Whether the data file is merely one of the journal's snapshots, although `position` is lost.
+    pub(crate) is_only_evidence: bool,
     pub(crate) predecessor: Option<MemberId>,
     /// The cluster IDs of the journals that ours has replaced, oldest first.
     pub(crate) replaced: Vec<u64>,
@@ -103,6 +105,7 @@ pub struct JournalStage {
     /// The previous process on this data directory.
     predecessor: Option<MemberId>,
     is_lost: bool,
+    is_only_evidence: bool,
     /// The journals that ours has replaced, and that we haven't looked for yet.
     replaced: Vec<u64>,
     /// The one that we are looking for, because ours is gone. It is back if the database has lost an import.
@@ -208,6 +211,7 @@ impl JournalStage {
             },
             predecessor: start.predecessor,
             is_lost: start.is_lost,
+            is_only_evidence: start.is_only_evidence,
             replaced: start.replaced,
             earlier_journal: None,
             started: (now, start.unix_ms),
@@ -262,7 +266,8 @@ impl JournalStage {
     pub fn handle(&mut self, inputs: &mut Vec<ToRaft>, now: Instant, router: &dyn Router) {
         self.unapplied.note_applied(self.shared.applied());
         // Check this first. If the process was frozen, the inputs may hold decisions that are long out of date.
-        if self.confirmed_at.is_some_and(|at| at + LEADERLESS_AFTER < now) {
+        let patience = LEADERLESS_AFTER.max(self.session.longest_usual_round());
+        if self.confirmed_at.is_some_and(|at| at + patience < now) {
             self.lose_touch(router);
         }
         for input in inputs.drain(..) {
@@ -719,9 +724,10 @@ impl JournalStage {
         self.lose_touch(router);
         self.tell_fronts(&FrontendEvent::FirstCommitInTerm, router);
         // A member that has started on a halted journal can never become ready. If it has lost rows, it has newer data
-        // than anybody could tell it about, and the operator needs to get at it.
+        // than anybody could tell it about, and the operator needs to get at it. A snapshot, however, may be older
+        // than the users' permissions.
         self.shared
-            .set_readable(has_lost_rows || self.config.serves_before_ready);
+            .set_readable((has_lost_rows && !self.is_only_evidence) || self.config.serves_before_ready);
     }
 
     fn confirmed(

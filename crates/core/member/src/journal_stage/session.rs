@@ -75,6 +75,11 @@ impl Session {
             .max(self.paces[usize::from(appends)].timeout)
     }
 
+    /// How long a round may take before it suggests an outage, judging only by the rounds that have succeeded.
+    pub(super) fn longest_usual_round(&self) -> Duration {
+        (self.paces[0].usual * 3).min(TIMEOUT_MAX)
+    }
+
     /// How much a round may read.
     pub(super) fn read_bytes(&self) -> usize {
         self.read_bytes

@@ -112,7 +112,7 @@ pub fn prepare(
 ) -> Result<Cache, Error> {
     refuse_other_data(&**disk, config)?;
     // Ask before creating anything, so that a wrong URL leaves no trace.
-    let mut journal = engine.describe().map_err(Error::Journal)?;
+    let journal = engine.describe().map_err(Error::Journal)?;
     dirs::create(&**disk, config, log)?;
     let marker = Marker::lock(&**disk, &config.data_dir, !config.unsafe_no_fsync)?;
     dirs::remove_leftovers(&**disk, config, log)?;
@@ -143,6 +143,9 @@ pub fn prepare(
             journal.halt.is_some(),
             log,
         )?;
+        if matches!(found, Found::Usable(_, Origin::Lost) | Found::OnlyEvidence(_)) {
+            refuse_stranger(&journal, record.member, config)?;
+        }
     }
     let predecessor = record
         .map(|record| record.member)
@@ -151,7 +154,7 @@ pub fn prepare(
         Found::Usable(position, origin) => (position, origin),
         _ => {
             let path = config.db_path();
-            let snapshots = std::mem::take(&mut journal.snapshots);
+            let snapshots = &journal.snapshots;
             let mut loader = Loader::new(disk, config, snapshots.clone());
             let position = loop {
                 match loader.step(engine, None, log) {
@@ -205,6 +208,22 @@ pub fn prepare(
         origin,
         predecessor,
     })
+}
+
+/// A cache with rows that the log lacks normally halts the journal. But it may just as well come from a copy of the database,
+/// so a cluster that is serving can only be halted by one of its own members.
+fn refuse_stranger(journal: &Description, predecessor: MemberId, config: &Config) -> Result<(), Error> {
+    let is_serving = journal.halt.is_none() && journal.is_gate_open && !journal.members.is_empty();
+    if !is_serving || journal.members.iter().any(|member| member.id == predecessor) {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "{} has writes that the journal lacks, and the cluster has gone on without this member. If it has run on a copy of \
+         the database, move the directory away and start it again. Otherwise the database has lost those writes, and {} \
+         may be their only copy: see 'If both sides have writes' in docs/runbooks/journal.md",
+        config.data_dir.display(),
+        config.db_path().display()
+    )))
 }
 
 fn refuse_other_data(disk: &dyn Disk, config: &Config) -> Result<(), Error> {
@@ -412,6 +431,8 @@ fn assemble(
     let start = Start {
         position,
         is_lost: cache.origin == Origin::Lost,
+        is_only_evidence: cache.origin == Origin::Lost
+            && (cache.journal.snapshots.iter()).any(|snapshot| snapshot.position.index == applied),
         predecessor: cache.predecessor,
         replaced: replaced[replaced.len().saturating_sub(EARLIER_JOURNALS_MAX)..].to_vec(),
         seed: scatter(member_id.0),

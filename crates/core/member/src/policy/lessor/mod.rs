@@ -110,6 +110,8 @@ struct Lease {
     is_guessed: bool,
     /// Whether [`Lessor::excuse_delay`] has moved the expiry since the last renewal.
     is_excused: bool,
+    /// Whether an outage has raised the remaining time to [`AFTER_OUTAGE_MIN`] since the last renewal.
+    is_topped_up: bool,
     /// See [`Lessor::hold`].
     held_until: Instant,
 }
@@ -202,6 +204,7 @@ impl<W> Lessor<W> {
             promised: None,
             is_guessed: true,
             is_excused: false,
+            is_topped_up: false,
         };
         self.leases.insert(id, lease);
     }
@@ -290,10 +293,13 @@ impl<W> Lessor<W> {
             };
             let ttl = seconds(lease.ttl);
             let before = lease.expiry.unwrap_or(now);
-            let least = now + grace + ttl.min(AFTER_OUTAGE_MIN);
-            let expiry = (before + (now - since))
-                .clamp(least, now + grace + ttl)
-                .max(before);
+            let paused = before + (now - since);
+            let least = match lease.is_topped_up {
+                true => now,
+                false => now + grace + ttl.min(AFTER_OUTAGE_MIN),
+            };
+            lease.is_topped_up |= paused < least;
+            let expiry = paused.clamp(least, now + grace + ttl).max(before);
             (lease.expiry, lease.is_excused) = (Some(expiry), false);
             self.look_at(id, expiry);
         }
@@ -643,6 +649,7 @@ impl<W> Lessor<W> {
         };
         let expiry = now + extend + seconds(lease.seconds());
         lease.held_until = Instant::default();
+        lease.is_topped_up = false;
         (lease.expiry, lease.is_excused) = (Some(expiry), false);
         self.look_at(id, expiry);
     }

@@ -578,3 +578,16 @@ fn backups_of_a_history_that_a_restore_has_abandoned_are_refused() {
         &["don't match the cluster's data"],
     );
 }
+
+#[test]
+fn keys_that_would_fill_the_store_come_back_by_way_of_a_backup() {
+    let (shell, _server, member) = alone("undo-room", &["--quota-backend-bytes=3000000"]);
+    (0..18).for_each(|n| _ = shell.put(&format!("app/{n}={}", "x".repeat(100_000))));
+    shell.ok("del app/ --prefix");
+    // This also brings the size of the data file up to date.
+    let target = format!("--backup-target=file://{}/rescue", member.dir.display());
+    shell.ok(&format!("backup now {target}"));
+    shell.expect("undo app/ --prefix --yes", 1, &["quota", "--physical 20"]);
+    shell.ok("ctl compaction --physical 20");
+    shell.expect(&format!("undo app/ --prefix --yes {target}"), 0, &["18 created"]);
+}

@@ -45,6 +45,9 @@ pub enum Error {
     /// That watch has ended early, for this reason.
     #[error("can't search the history: {0}")]
     SearchEnded(String),
+    /// The keys would fill the store, which is at this revision.
+    #[error("the quota may not have room for these keys beside the history that they come from")]
+    NoRoom(Revision),
     /// The revision is in the future.
     #[error("the cluster hasn't reached revision {0}")]
     FutureRevision(Revision),
@@ -152,6 +155,11 @@ impl Error {
             | Error::NotRecorded(..)
             | Error::NoDeletionOf(..) => return None,
             Error::OtherCluster(_) => "nothing was changed. Check where that address leads, and run the command again".into(),
+            Error::NoRoom(revision) => format!(
+                "save the history at once with 'mainstay backup now --backup-target=file://$PWD/rescue'. Once that has \
+                 succeeded, make room with 'mainstay ctl compaction --physical {revision}', and repeat this command with \
+                 the same --backup-target"
+            ),
             Error::SearchHangs => "give --at or --revision".into(),
             Error::FutureRevision(_) => "'mainstay status' shows the current revision".into(),
             Error::UnknownTime(_) => "a member only knows the times at which it was running and up to date, and etcd \

@@ -20,6 +20,10 @@ use crate::rules::{Skip, is_same, kubernetes_path};
 /// The size of a transaction. Both limits are below those of a member with default settings.
 const BATCH_KEYS: usize = 100;
 const BATCH_BYTES: usize = 1 << 20;
+/// What a version of a key takes in the data file, besides the key and the value.
+const ROW_OVERHEAD_BYTES: usize = 50;
+/// The share of the quota at which the quota guard compacts.
+const FULL_PERCENT: i64 = 95;
 
 /// Changes to keys, and what the user should know before agreeing to them.
 #[derive(Default)]
@@ -92,6 +96,19 @@ impl Plan {
     pub fn delete(&mut self, present: KeyValue) {
         self.steps
             .push(Step::new(Action::Delete, present.clone(), present));
+    }
+
+    /// Whether the writes may take the store to its quota, or to where the quota guard compacts. A plan that is too small to
+    /// matter may always be tried. etcd 3.5 doesn't tell its quota.
+    pub(crate) fn may_fill(&self, store: &pb::StatusResponse) -> bool {
+        let sizes = self
+            .steps
+            .iter()
+            .map(|step| step.wanted.key.len() + step.wanted.value.len() + ROW_OVERHEAD_BYTES);
+        // Pages are rarely full.
+        let cost = sizes.sum::<usize>() as i64 * 3 / 2;
+        let percent = store.db_size_quota / 100;
+        percent > 0 && cost > percent && store.db_size_in_use.saturating_add(cost) > FULL_PERCENT * percent
     }
 
     /// The steps that have this outcome.
@@ -176,8 +193,7 @@ fn write_together(member: &Connection<'_>, steps: &mut [Step]) -> Result<bool, E
 /// The errors that one key can cause, and that reject its whole transaction.
 fn refusal(status: &Status) -> Option<Skip> {
     // gRPC itself refuses a request that is far too large, with a status that isn't one of etcd's.
-    let is_beyond_grpc =
-        status.code == Code::ResourceExhausted && api::error::from_message(&status.message).is_none();
+    let is_beyond_grpc = status.code == Code::ResourceExhausted && status.message.contains("larger than max");
     match status {
         _ if *status == REQUEST_TOO_LARGE || is_beyond_grpc => Some(Skip::TooLarge),
         _ if *status == LEASE_NOT_FOUND => Some(Skip::LeaseEnded),

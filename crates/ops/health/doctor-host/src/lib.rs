@@ -13,17 +13,23 @@
 
 mod cgroup;
 mod files;
+mod hanging;
 mod settings;
 
 use std::fs;
 use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use config::Config;
 use doctor::Host;
 
 pub use files::{existing_ancestor, of_directories};
+pub use hanging::MayHang;
 pub use settings::client_certificate;
+
+/// How long a backup target may take to name its file system.
+const TARGET_PATIENCE: Duration = Duration::from_secs(1);
 
 /// The facts about the member that this process runs.
 pub fn of_this_process(config: &Config) -> Host {
@@ -92,13 +98,14 @@ pub fn of_settings(config: &Config) -> Host {
     host
 }
 
-/// The file system of a backup target, or `None` for a bucket.
+/// The file system of a backup target, or `None` for a bucket, and for a target that hangs.
 pub fn backup_file_system(target: &str) -> Option<doctor::FileSystem> {
-    let dir = Path::new(target.strip_prefix("file://").unwrap_or(target));
+    static TARGET: MayHang = MayHang::new();
+    let dir = PathBuf::from(target.strip_prefix("file://").unwrap_or(target));
     if !dir.is_absolute() {
         return None;
     }
-    files::file_system(dir, 0)
+    TARGET.within(TARGET_PATIENCE, move || files::file_system(&dir, 0))?
 }
 
 /// The file in which a member remembers its backup targets (see `backup::Guard`).

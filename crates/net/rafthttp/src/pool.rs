@@ -32,6 +32,9 @@ const GROWTH_INTERVAL: Duration = Duration::from_millis(10);
 /// The most that a concurrency limit can grow in one step. The limit is only raised when a response arrives, and
 /// responses come in batches, so one step may have to make up for several `GROWTH_INTERVAL`s.
 const GROWTH_STEP_MAX: usize = 32;
+/// How many connections may be opening at once, for each purpose and URL. A handshake with a large RSA key can take longer
+/// than `GROWTH_INTERVAL`, and the leader's heartbeats wait behind all that have piled up.
+const OPENING_MAX: usize = 4;
 /// The base limit on idle connections, for all members together. The actual limit is higher by `added_max`, the amount
 /// by which a concurrency limit can grow.
 const IDLE_CONNECTIONS_MAX: usize = 64;
@@ -50,6 +53,7 @@ pub(crate) struct Pool {
 /// Limits the calls for one purpose and URL, so that an unresponsive member doesn't hold up any other calls.
 struct Limiter {
     in_flight: Semaphore,
+    opening: Semaphore,
     /// Calls that are in flight or wait for a permit.
     admitted: AtomicUsize,
     /// How far the concurrency limit has grown beyond [`IN_FLIGHT_MAX`].
@@ -62,6 +66,7 @@ impl Default for Limiter {
     fn default() -> Limiter {
         Limiter {
             in_flight: Semaphore::new(IN_FLIGHT_MAX),
+            opening: Semaphore::new(OPENING_MAX),
             admitted: AtomicUsize::new(0),
             added: Cell::new(0),
             grown_at: Cell::new(Instant::now()),
@@ -193,7 +198,9 @@ impl Pool {
             // timeout couldn't finish, and would only waste a connection.
             let permit = timeout(wait_max, limiter.in_flight.acquire()).await;
             let _permit = permit.map_err(|_| CallError::Timeout)?;
-            self.exchange(dialer, url, call).await.map_err(CallError::Failed)
+            self.exchange(limiter, dialer, url, call)
+                .await
+                .map_err(CallError::Failed)
         });
         let response = response.await.map_err(|_| CallError::Timeout)??;
         if may_grow {
@@ -202,9 +209,26 @@ impl Pool {
         Ok(response)
     }
 
-    async fn exchange(&self, dialer: &Dialer, url: &Url, call: Call) -> Result<HttpResponse, String> {
+    async fn exchange(
+        &self,
+        limiter: &Limiter,
+        dialer: &Dialer,
+        url: &Url,
+        call: Call,
+    ) -> Result<HttpResponse, String> {
         let mut request = client::request_for(url, call)?;
-        while let Some(mut connection) = self.idle.take(url) {
+        let turn = loop {
+            let mut connection = match self.idle.take(url) {
+                Some(connection) => connection,
+                None => {
+                    let turn = limiter.opening.acquire().await;
+                    // Another call may have finished meanwhile.
+                    let Some(connection) = self.idle.take(url) else {
+                        break turn;
+                    };
+                    connection
+                }
+            };
             match connection.try_send(request).await {
                 Ok(response) => return self.finish(url, connection, response).await,
                 Err(error) => match error.unsent {
@@ -214,8 +238,9 @@ impl Pool {
                     None => return Err(error.reason),
                 },
             }
-        }
+        };
         let mut connection = HttpConnection::open(dialer, url, READ_TIMEOUT).await?;
+        drop(turn);
         let response = connection.send(request).await?;
         self.finish(url, connection, response).await
     }

@@ -379,17 +379,23 @@ impl<R: AsyncRead + Unpin> AsyncRead for PlainReader<R> {
 
 /// Drives a connection until it ends, or until the server does not respond to a ping.
 async fn drive(mut connection: Connection<Box<dyn Io>, Bytes>, keepalive: Keepalive, calls: Arc<()>) {
-    let pings = connection.ping_pong().filter(|_| !keepalive.time.is_zero());
-    let Some(mut pings) = pings else {
-        let _ = connection.await;
-        return;
-    };
+    let mut pings = connection.ping_pong().expect("nobody else has taken it");
     // As in grpc-go, a timeout of 0 selects the default of 20 seconds.
     let timeout = match keepalive.timeout.is_zero() {
         true => Duration::from_secs(20),
         false => keepalive.timeout,
     };
     let silent = async {
+        // A member that can't serve yet only answers clients that speak first, and we want to hear its reasons.
+        let greeting = tokio::time::timeout(
+            timeout.max(keepalive.time).max(PING_INTERVAL_MIN),
+            pings.ping(Ping::opaque()),
+        );
+        match greeting.await {
+            Ok(Ok(_)) if !keepalive.time.is_zero() => {}
+            Err(_) if !keepalive.time.is_zero() => return,
+            _ => std::future::pending().await,
+        }
         loop {
             tokio::time::sleep(keepalive.time.max(PING_INTERVAL_MIN)).await;
             if !keepalive.without_calls && Arc::strong_count(&calls) == 1 {

@@ -136,10 +136,20 @@ impl Socket {
 
     /// Reads until the first bytes show the client's protocol.
     pub async fn detect_protocol(&mut self) -> io::Result<Protocol> {
+        self.peek_until(protocol_of).await?
+    }
+
+    /// Waits until an HTTP/2 client sends more than its settings. etcd's client doesn't, before it has heard from us.
+    pub async fn wait_for_request(&mut self) -> io::Result<()> {
+        self.peek_until(|first| has_request(first).then_some(())).await
+    }
+
+    /// Reads until `judge` has an answer. The bytes can be read again afterwards.
+    async fn peek_until<T>(&mut self, judge: impl Fn(&[u8]) -> Option<T>) -> io::Result<T> {
         match self {
             Socket::Plain(plain) => loop {
-                if let Some(protocol) = protocol_of(&plain.first) {
-                    return protocol;
+                if let Some(answer) = judge(&plain.first) {
+                    return Ok(answer);
                 }
                 let more = plain.first.len() + 1;
                 if plain.peek(more).await?.len() < more {
@@ -147,8 +157,8 @@ impl Socket {
                 }
             },
             Socket::Tls(tls) => loop {
-                if let Some(protocol) = protocol_of(&tls.first) {
-                    return protocol;
+                if let Some(answer) = judge(&tls.first) {
+                    return Ok(answer);
                 }
                 tls.first.reserve(FIRST_BYTES);
                 if tls.stream.read_buf(&mut tls.first).await? == 0 {
@@ -157,6 +167,23 @@ impl Socket {
             },
         }
     }
+}
+
+/// Whether an HTTP/2 client's first bytes have anything but the short frames that set up a connection.
+fn has_request(first: &[u8]) -> bool {
+    const FRAME_HEADER_BYTES: usize = 9;
+    const SETTINGS: u8 = 4;
+    const WINDOW_UPDATE: u8 = 8;
+    let mut at = PREFACE.len();
+    while let Some(header) = first.get(at..at + FRAME_HEADER_BYTES) {
+        match header {
+            [0, 0, length, SETTINGS | WINDOW_UPDATE, ..] if at < FIRST_BYTES => {
+                at += FRAME_HEADER_BYTES + usize::from(*length)
+            }
+            _ => return true,
+        }
+    }
+    false
 }
 
 /// Detects the protocol from a client's first bytes. Returns `None` if more bytes are needed.
@@ -303,6 +330,15 @@ impl AsyncWrite for Socket {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn settings_are_no_request_unless_they_never_end() {
+        let settings = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0];
+        let ping = [0, 0, 8, 6, 0, 0, 0, 0, 0];
+        assert!(!has_request(&[PREFACE, &settings].concat()));
+        assert!(has_request(&[PREFACE, &settings, &ping].concat()));
+        assert!(has_request(&[PREFACE, &settings.repeat(300)].concat()));
+    }
 
     #[test]
     fn the_first_bytes_show_the_protocol() {

@@ -169,6 +169,16 @@ impl Frontend {
         if self.shared.awaits_promotion() && !context.is_health_check && !serves_as_learner(method, message) {
             return Err(self.unmet_precondition(error::NOT_SUPPORTED_FOR_LEARNER));
         }
+        let withheld = self.shared.withholds_data().filter(|_| !context.is_health_check);
+        // With any other error, etcd's client wouldn't try another member.
+        if withheld.is_some()
+            && matches!(
+                method,
+                Method::Put | Method::DeleteRange | Method::Txn | Method::Compact
+            )
+        {
+            return Err(error::NO_CONNECTION);
+        }
         self.check_leader_required(context)?;
         if member_calls::changes_members(method) {
             self.shared.check_fence()?;
@@ -181,12 +191,9 @@ impl Frontend {
             Method::Authenticate,
         ];
         let is_comparing = compares.contains(&method) || method == Method::Range && context.is_comparing;
-        match self.shared.withholds_data() {
+        match withheld {
             Some(_) if self.shared.is_ready() && !self.shared.is_sidelined() && is_comparing => Ok(()),
-            Some(refusal) if method != Method::Status && !context.is_health_check => Err(match method {
-                Method::Put | Method::DeleteRange | Method::Txn | Method::Compact => error::NO_CONNECTION,
-                _ => refusal,
-            }),
+            Some(refusal) if method != Method::Status => Err(refusal),
             _ => Ok(()),
         }
     }

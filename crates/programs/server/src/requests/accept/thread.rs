@@ -211,7 +211,7 @@ async fn serve_socket(
         bearer: Bearer::new(common_name),
     };
     let protocol = tokio::select! {
-        protocol = tokio::time::timeout(DETECT_PROTOCOL_MAX, socket.detect_protocol()) => protocol,
+        protocol = tokio::time::timeout(DETECT_PROTOCOL_MAX, greet(&front.common.shared, &mut socket)) => protocol,
         () = front.stopped() => return,
     };
     match (protocol, policy.http.clone()) {
@@ -219,4 +219,20 @@ async fn serve_socket(
         (Ok(Ok(Protocol::Http1)), Some(routes)) => http::serve(front.clone(), socket, routes, memory).await,
         _ => {}
     }
+}
+
+/// Finds out the client's protocol. Until the member has caught up, gRPC libraries are then left waiting for the handshake,
+/// as they are by etcd. That makes them use another member, or hold their calls, where an error would fail them.
+async fn greet(shared: &member::Shared, socket: &mut listener::Socket) -> std::io::Result<Protocol> {
+    const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(50);
+    let protocol = socket.detect_protocol().await?;
+    // A halted journal is the same on all members, and never ends by itself.
+    let is_catching_up =
+        || shared.journal.is_none() && shared.withholds_data() == Some(api::error::NOT_CAUGHT_UP);
+    while protocol == Protocol::Http2 && is_catching_up() {
+        if let Ok(request) = tokio::time::timeout(LOOK_EVERY, socket.wait_for_request()).await {
+            return request.map(|()| protocol);
+        }
+    }
+    Ok(protocol)
 }

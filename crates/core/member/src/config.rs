@@ -100,6 +100,8 @@ pub struct Config {
     pub assigned_id: Option<MemberId>,
     /// `--strict-reconfig-check`.
     pub strict_reconfig_check: bool,
+    /// Whether `--auto-cluster` is set.
+    pub has_auto_cluster: bool,
     /// `--max-learners`.
     pub learners_max: usize,
     /// `--compaction-batch-limit`.
@@ -244,6 +246,7 @@ impl Default for Config {
             join: None,
             assigned_id: None,
             strict_reconfig_check: true,
+            has_auto_cluster: false,
             learners_max: 1,
             compaction_batch_limit: 1_000,
             compaction_sleep_interval: Duration::ZERO,

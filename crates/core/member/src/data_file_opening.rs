@@ -1,12 +1,14 @@
 //! The options and repairs that apply whenever the data file is opened, both at startup and when a snapshot is
 //! installed.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
 use api::version::{ReleaseLine, Version};
 use aside::{Folder, Reason};
 use disk::Disk;
+use doubts::Doubt;
 use gocompat::log::{Level, Log, LogLine};
 use mvcc::{StoreOptions, schema};
 use state_machine::{Machine, MembershipRepair};
@@ -151,4 +153,27 @@ pub(crate) fn repair_received_membership(machine: &mut Machine, snapshot: &raft:
         );
     }
     repair_membership(machine, &repair, log);
+}
+
+/// Sets the data file aside if it may hold something that the leader's snapshot, which is about to replace it, lacks. A bad
+/// page may have kept us from checking that, and in a dispute the majority can be wrong.
+pub(crate) fn make_way_for_snapshot(
+    disk: &Arc<dyn Disk>,
+    config: &Config,
+    is_damaged: bool,
+    unix_ms: u64,
+    log: &dyn Log,
+) -> Result<(), Error> {
+    let is_dispute = |doubt: &Doubt| matches!(doubt, Doubt::Outvoted(_) | Doubt::Disputed { .. });
+    if is_damaged {
+        set_aside(disk, config, aside::Reason::Repair, unix_ms, log)
+    } else if recorded_doubts(disk, config)?.iter().any(is_dispute) {
+        set_aside(disk, config, aside::Reason::Disputed, unix_ms, log)
+    } else {
+        Ok(())
+    }
+}
+
+pub(crate) fn recorded_doubts(disk: &Arc<dyn Disk>, config: &Config) -> Result<BTreeSet<Doubt>, Error> {
+    doubts::read(&**disk, &config.data_dir).map_err(|error| Error::io(&doubts::dir(&config.data_dir), error))
 }

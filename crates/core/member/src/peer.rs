@@ -10,7 +10,7 @@ use mvcc::schema;
 use types::LogIndex;
 use wal::snapfile;
 
-use crate::data_file_opening::open_read_only;
+use crate::data_file_opening::{open_read_only, recorded_doubts};
 use crate::error::Error;
 use crate::message::{ToApply, ToPeer};
 use crate::router::Router;
@@ -42,7 +42,13 @@ pub fn accept_snapshot(
         .snapshot
         .as_ref()
         .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-    let checked = check_v2_store(received, message).and_then(|()| look_at(disk, received, index, Some(own)));
+    let checked = check_v2_store(received, message).and_then(|()| {
+        // Outvoted data is no evidence against the leader. We will set it aside.
+        let is_outvoted = recorded_doubts(disk, config)?
+            .iter()
+            .any(|doubt| matches!(doubt, doubts::Doubt::Outvoted(_)));
+        look_at(disk, received, index, (!is_outvoted).then_some(own))
+    });
     let result = checked.and_then(|()| {
         let path = snapfile::db_path(&config.snap_dir(), index);
         let failed = |error| Error::io(&path, error);

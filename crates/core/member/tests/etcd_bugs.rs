@@ -260,10 +260,15 @@ fn etcd_15247_a_leader_drops_its_decisions_of_an_earlier_term() {
     assert_eq!(trio.members[leader].answers.get(&id), Some(&Err(NOT_LEADER)));
 }
 
-/// Installing a snapshot must revoke all simple auth tokens, because the snapshot may have deleted a token's user or
-/// changed that user's password.
+/// A snapshot may have deleted a token's user, or changed that user's password. Everybody else's watches need their tokens.
 #[test]
-fn a_snapshot_from_the_leader_ends_simple_tokens() {
+fn a_snapshot_from_the_leader_only_ends_the_tokens_of_changed_users() {
+    use api::etcdserverpb as pb;
+    let request = |fill: &dyn Fn(&mut pb::InternalRaftRequest)| {
+        let mut request = pb::InternalRaftRequest::default();
+        fill(&mut request);
+        request
+    };
     let mut trio = Trio::start(|config| {
         config.snapshot_count = 10;
         config.snapshot_catchup_entries = 2;
@@ -271,15 +276,36 @@ fn a_snapshot_from_the_leader_ends_simple_tokens() {
     let leader = trio.leader();
     let behind = others(leader)[0];
     let shared = trio.members[behind].member.shared.clone();
-    shared.tokens.grant("user".into(), "token".into(), trio.now);
+    let users = ["kept", "deleted", "replaced"];
+    let add = |name: &'static str, hash: &'static str| {
+        let user = pb::AuthUserAddRequest {
+            name: name.into(),
+            hashed_password: hash.into(),
+            ..Default::default()
+        };
+        request(&|it| it.auth_user_add = Some(user.clone()))
+    };
+    for user in users {
+        trio.call(behind, add(user, "b2xk"));
+        shared.tokens.grant(user.into(), user.into(), trio.now);
+    }
     trio.paused.insert(behind);
+    for name in ["deleted", "replaced"] {
+        trio.call(
+            leader,
+            request(&|it| it.auth_user_delete = Some(pb::AuthUserDeleteRequest { name: name.into() })),
+        );
+    }
+    trio.call(leader, add("replaced", "bmV3"));
     (0..40).for_each(|_| trio.call(leader, put("key", "")));
     trio.paused.remove(&behind);
-    assert!(shared.tokens.use_token("token", trio.now).is_some());
     trio.until("the snapshot is installed", |trio| {
         trio.logged(behind, "applied snapshot") > 0
     });
-    assert_eq!(shared.tokens.use_token("token", trio.now), None);
+    assert_eq!(
+        users.map(|user| shared.tokens.use_token(user, trio.now).is_some()),
+        [true, false, false]
+    );
 }
 
 /// A new leader revokes a lease while the old leader is paused. When the old leader resumes, it must not tell a client

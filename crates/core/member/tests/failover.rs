@@ -152,6 +152,23 @@ fn a_stopping_leader_turns_to_another_successor_if_the_first_does_not_react() {
     assert_ne!(first_choice, second_choice);
 }
 
+#[test]
+fn a_stopping_leader_helps_its_successor_to_commit() {
+    let mut trio = Trio::start(|_| ());
+    let old = trio.leader();
+    let [successor, absent] = others(old);
+    trio.paused.insert(absent);
+    write(&mut trio, old).unwrap();
+    trio.lost = Some(raft::MessageKind::Append);
+    trio.members[old].queues.to_raft(ToRaft::Stop);
+    trio.pass(Duration::from_millis(200));
+    assert_eq!(trio.leader_of(successor), Some(successor));
+    assert_eq!(trio.logged(old, "leadership transfer finished"), 0);
+    trio.lost = None;
+    trio.pass(Duration::from_millis(500));
+    assert_eq!(trio.logged(old, "leadership transfer finished"), 1);
+}
+
 /// A client may give up within the election timeout, and its hang-up may be lost with the leader.
 #[test]
 fn an_ordinary_election_only_revives_the_writes_of_its_last_moment() {
@@ -569,4 +586,18 @@ fn a_renewal_that_waits_for_a_leader_is_dropped_when_its_client_leaves() {
         trio.pass(Duration::from_secs(1));
         assert_eq!(trio.renewal(alone, id).is_none(), is_withdrawn);
     }
+}
+
+#[test]
+fn a_leader_that_is_cut_off_only_sends_the_holders_of_short_leases_away() {
+    let mut trio = Trio::start(|_| ());
+    let leader = trio.leader();
+    [5, 60]
+        .into_iter()
+        .for_each(|ttl| trio.call(leader, grant(ttl, ttl)));
+    trio.cut.extend(others(leader).map(|other| (other, leader)));
+    trio.pass(Duration::from_millis(500));
+    let asked = [5, 60].map(|lease| trio.ask_renewal(leader, lease));
+    trio.until("it steps down", |trio| trio.leader_of(leader).is_none());
+    assert_eq!(asked.map(|id| trio.renewal(leader, id).is_some()), [true, false]);
 }

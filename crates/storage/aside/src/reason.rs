@@ -9,6 +9,8 @@ pub enum Reason {
     Rebuild,
     /// The member has replaced its damaged data file by itself.
     Repair,
+    /// A snapshot has replaced a data file that differed from those of other voters.
+    Disputed,
     /// `--auto-cluster` has emptied a removed member.
     Removed,
     /// The `--auto-restore` of version 1.2 has installed a backup.
@@ -24,10 +26,11 @@ pub enum Reason {
 }
 
 impl Reason {
-    pub(crate) const ALL: [Reason; 9] = [
+    pub(crate) const ALL: [Reason; 10] = [
         Reason::Recovery,
         Reason::Rebuild,
         Reason::Repair,
+        Reason::Disputed,
         Reason::Removed,
         Reason::Restore,
         Reason::ReplacedJournal,
@@ -42,6 +45,7 @@ impl Reason {
             Reason::Recovery => "before",
             Reason::Rebuild => "before-rebuild",
             Reason::Repair => "before-repair",
+            Reason::Disputed => "disputed",
             Reason::Removed => "removed-member",
             Reason::Restore => "replaced-by-restore",
             Reason::ReplacedJournal => "replaced-journal",
@@ -57,6 +61,7 @@ impl Reason {
             Reason::Recovery => "'mainstay recover' replaced it",
             Reason::Rebuild => "it was damaged, and was repaired by hand",
             Reason::Repair => "it was damaged, and the member repaired itself",
+            Reason::Disputed => "it differed from the data of other voters, and a snapshot replaced it",
             Reason::Removed => "the member was removed from its cluster",
             Reason::Restore => "--auto-restore replaced it with a backup",
             Reason::ReplacedJournal => "the journal was replaced, and may lack some of its writes",

@@ -174,6 +174,32 @@ fn restored_members_are_compared_at_their_first_start() {
 }
 
 #[test]
+fn outvoted_data_stops_nobody_and_outlasts_a_snapshot() {
+    let harness = Harness::find();
+    let mut cluster = restored_apart(&harness, "damage-disputed");
+    (0..3).for_each(|at| cluster.spawn(at, &[]));
+    wait_for_metric(&cluster, 1, "mainstay_outvoted 1");
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &["--feature-gates=InitialCorruptCheck=true"]);
+    cluster.wait(0);
+    [1, 0, 2].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
+    for at in [0, 2] {
+        cluster.spawn(at, &["--snapshot-count=5", "--snapshot-catchup-entries=1"]);
+    }
+    (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
+    cluster.spawn(1, &[]);
+    assert!(cluster.ctl_until_success(1, &["get", "next"]).contains("even"));
+    let mut names = fs::read_dir(cluster.members[1].data())
+        .expect("a directory")
+        .flatten();
+    assert!(
+        names
+            .any(|it| it.file_name().to_string_lossy().starts_with("disputed-")
+                && it.path().join("db").exists())
+    );
+}
+
+#[test]
 fn a_dispute_outlasts_a_restart() {
     let harness = Harness::find();
     let mut cluster = restored_apart(&harness, "damage-dispute");

@@ -235,13 +235,14 @@ impl Simulation {
     }
 
     /// Whether the member was allowed to reject the client's token. Simple tokens are kept only in memory, so a member
-    /// forgets them when it restarts or installs a snapshot. It is only required to know tokens granted after it had
-    /// caught up again.
+    /// is only required to know those that it has seen being granted, after it had caught up.
     fn may_refuse_token(&self, origin: &RequestOrigin) -> bool {
         let (granted, applied) = (origin.identity.granted_at(), self.applied(origin.node_index));
         let running = self.nodes[origin.node_index].running.as_ref();
         let knows = running.is_some_and(|running| {
-            granted == LogIndex::ZERO || running.member.shared.is_ready() && running.tokens_since < granted
+            let has_seen =
+                running.tokens_since < granted && !running.skipped.iter().any(|it| it.contains(&granted));
+            granted == LogIndex::ZERO || running.member.shared.is_ready() && has_seen
         });
         let mut cluster_states = self
             .state_checker

@@ -8,13 +8,16 @@ use api::etcdserverpb::{AlarmMember, AlarmType};
 use api::mvccpb::KeyValue;
 use bbolt::{Batch, Db, Snapshot};
 use bytes::Bytes;
+use member::frontend::{Context, Outcome, PeerRequest, RaftRequest};
+use member::{LeaderRequest, ToRaft};
 use mvcc::schema::{self, Rows};
 use mvcc::{Rev, RevKey};
 use prost::Message;
-use types::Revision;
+use types::{LeaseId, Revision};
 
-use crate::actor::Actor;
+use crate::actor::{Actor, Caller};
 use crate::coverage::Counter;
+
 use crate::simulation::Simulation;
 
 /// This allows for several comparisons, with elections in between.
@@ -109,10 +112,38 @@ impl Simulation {
             } else if is_source && (is_from_etcd || is_outvoted(&odd)) {
                 return Err("a repair could copy it".to_owned());
             } else if is_outvoted(&odd) {
-                return Ok(Counter::MembersOutvoted);
+                return self.check_powerless(odd).map(|()| Counter::MembersOutvoted);
             }
         }
         Err("it isn't outvoted".to_owned())
+    }
+
+    /// Hands the leadership to an outvoted member twice, as a rolling restart may. It must neither use it nor keep it.
+    fn check_powerless(&mut self, odd: usize) -> Result<(), String> {
+        let now = self.nodes[odd].local(self.now);
+        let running = self.nodes[odd].running.as_mut().ok_or("it has stopped")?;
+        let shared = running.member.shared.clone();
+        let renewal = PeerRequest::Leader(LeaderRequest::Renew { lease: LeaseId(1) });
+        let token = running.token(0, Caller::Peer);
+        if running.fronts[0].peer_call(token, renewal, &Context::default(), now) == Outcome::Pending {
+            return Err("it accepts renewals from its peers".to_owned());
+        }
+        running.callers[0].remove(&token);
+        for _ in 0..2 {
+            for at in self.running_voters() {
+                let transfer = RaftRequest::TransferLeader { to: shared.member_id };
+                self.send_to_raft(at, self.nodes[at].incarnation, ToRaft::Requests(vec![transfer]));
+            }
+            let deadline = self.now + TIMEOUT / 4;
+            self.run_until(self.now + Duration::from_millis(500));
+            while shared.is_outvoted() && shared.raft_status.leader() == shared.member_id {
+                if self.now >= deadline {
+                    return Err("it stays the leader".to_owned());
+                }
+                self.run_until(self.now + Duration::from_millis(100));
+            }
+        }
+        Ok(())
     }
 }
 

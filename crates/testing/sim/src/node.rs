@@ -186,6 +186,8 @@ pub struct Running {
     pub catch_up_reads: u64,
     /// The process is only required to know simple tokens that were granted after this log index.
     pub tokens_since: LogIndex,
+    /// The entries that snapshots have replaced.
+    pub skipped: Vec<std::ops::RangeInclusive<LogIndex>>,
 }
 
 /// The output of a front thread for a caller.
@@ -252,6 +254,7 @@ impl Running {
             turns: BTreeMap::new(),
             catch_up_reads: 0,
             tokens_since,
+            skipped: Vec::new(),
         })
     }
 

@@ -1032,15 +1032,15 @@ impl Simulation {
         self.schedule_turns(node_index);
     }
 
-    /// A member has installed a snapshot. Its process no longer knows any simple tokens.
+    /// A member has installed a snapshot. It hasn't seen the logins that this covers.
     fn snapshot_installed(&mut self, node_index: usize, index: LogIndex) {
-        if let Some(running) = &mut self.nodes[node_index].running {
-            running.tokens_since = index;
-        }
         let before = self
             .last_checked
             .get(&node_index)
             .map_or(LogIndex::ZERO, |last_checked| last_checked.1);
+        if let Some(running) = &mut self.nodes[node_index].running {
+            running.skipped.push(before + 1..=index);
+        }
         let users = |index: LogIndex| {
             self.state_checker
                 .model

@@ -33,6 +33,10 @@ const READ_RETRY: Duration = Duration::from_millis(500);
 /// A round of confirmation gets at least this many attempts, however short the election timeout is.
 const ATTEMPTS_MIN: u32 = 4;
 
+/// A leader that is cut off keeps its clients for five election timeouts, and they need about one more to move. Since they
+/// renew after a third of the TTL, a lease of up to this many election timeouts could run out meanwhile.
+const SHORT_LEASE_TIMEOUTS: u32 = 9;
+
 /// The pause before a request is sent again to a leader that could not be reached (etcd: v3_server.go, LeaseRenew).
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -308,13 +312,25 @@ impl ApplyStage {
     }
 
     /// Reroutes the unconfirmed requests to the next leader, because the read index they wait for will never arrive.
-    pub(super) fn leadership_lost(&mut self, router: &dyn Router) {
+    /// If we have lost our quorum, the holders of short leases are sent away instead. etcd would have renewed those until now.
+    pub(super) fn leadership_lost(&mut self, is_cut_off: bool, router: &dyn Router) {
         self.leader_requests.confirming = None;
         let mut waiting = std::mem::take(&mut self.leader_requests.unconfirmed);
         waiting.append(&mut self.leader_requests.unconfirmed_next);
         for pending in waiting {
-            self.route(pending, router);
+            match is_cut_off && self.renews_short_lease(&pending) {
+                true => self.refuse(&pending, error::LEADER_CHANGED),
+                false => self.route(pending, router),
+            }
         }
+    }
+
+    fn renews_short_lease(&self, pending: &PendingRequest) -> bool {
+        let LeaderRequest::Renew { lease } = pending.request else {
+            return false;
+        };
+        let short = self.config.election_timeout() * SHORT_LEASE_TIMEOUTS;
+        (self.replica.machine.leases().get(lease)).is_some_and(|lease| lease.ttl <= short.as_secs() as i64)
     }
 
     /// Takes the read index `id`, if it belongs to the current round of confirmation.

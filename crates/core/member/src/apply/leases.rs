@@ -20,7 +20,7 @@ use crate::router::Router;
 impl ApplyStage {
     pub(super) fn renew(&mut self, pending: PendingRequest, lease: LeaseId, router: &dyn Router) {
         let id = pending.id;
-        self.follow_fence();
+        self.follow_suspension();
         let result = match self.replica.lessor.renew(lease, self.now) {
             Renewal::Renewed(ttl) => {
                 self.shared.counters.leases_renewed.add(1);
@@ -102,11 +102,14 @@ impl ApplyStage {
         }
     }
 
-    /// A fenced member refuses renewals, so its leases stand still, and start afresh afterwards as they do after an
-    /// election.
-    fn follow_fence(&mut self) {
-        let was_fenced = std::mem::replace(&mut self.is_fenced, self.shared.is_fenced());
-        if was_fenced && !self.is_fenced && self.replica.lessor.is_timing() {
+    /// A fenced or outvoted member refuses renewals, so its leases stand still, and start afresh afterwards as they do
+    /// after an election.
+    fn follow_suspension(&mut self) {
+        let was_suspended = std::mem::replace(
+            &mut self.is_suspended,
+            self.shared.is_fenced() || self.shared.is_outvoted(),
+        );
+        if was_suspended && !self.is_suspended && self.replica.lessor.is_timing() {
             self.replica
                 .lessor
                 .restart_timers(self.now, self.config.election_timeout());
@@ -115,8 +118,8 @@ impl ApplyStage {
 
     /// Proposes the revocations and checkpoints that are due.
     pub(super) fn step_leases(&mut self, router: &dyn Router) {
-        self.follow_fence();
-        if self.is_fenced {
+        self.follow_suspension();
+        if self.is_suspended {
             return;
         }
         let proposals = self.replica.lessor.poll(self.now);
@@ -154,7 +157,7 @@ impl ApplyStage {
         let Some(target) = compactor.poll(revision, self.now) else {
             return;
         };
-        if self.is_fenced || self.yields_to_kubernetes(router) {
+        if self.is_suspended || self.yields_to_kubernetes(router) {
             if let Some(compactor) = &mut self.compactor {
                 compactor.finished(false, revision, self.now);
             }

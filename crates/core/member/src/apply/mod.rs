@@ -92,8 +92,8 @@ const LEASE_DELAY_MIN: Duration = Duration::from_secs(1);
 
 /// The apply stage.
 pub struct ApplyStage {
-    /// [`Shared::is_fenced`], as of the last look at the leases.
-    is_fenced: bool,
+    /// Whether the member was fenced or outvoted at the last look at the leases. It then expires and compacts nothing.
+    is_suspended: bool,
     /// The time of the latest input.
     now: Instant,
     shared: Arc<Shared>,
@@ -171,7 +171,7 @@ impl ApplyStage {
             VersionMonitor::new(shared.member_id, config.line, config.downgrade_check_time, now);
         versions.must_repeat = parts.is_restored;
         ApplyStage {
-            is_fenced: false,
+            is_suspended: false,
             now,
             replica: Replica::new(
                 parts.machine,
@@ -307,7 +307,7 @@ impl ApplyStage {
                 .next_wake()
                 .filter(|_| matches!(self.installing, Installing::Idle)),
             self.leader_requests.next_wake(),
-            self.replica.lessor.next_wake().filter(|_| !self.is_fenced),
+            self.replica.lessor.next_wake().filter(|_| !self.is_suspended),
             // A member with lease timers wakes up regularly even when idle. A long gap between calls of `handle` then always
             // means that the stage was stalled.
             (self.replica.lessor.is_timing() && !self.replica.lessor.is_empty())
@@ -515,8 +515,15 @@ impl ApplyStage {
                 self.commits.want_snapshot();
                 router.to_raft(ToRaft::ClusterVersionLowered);
             }
-            // A member that catches up applies writes faster than it compacts. That mustn't stop the others.
-            Effect::RaiseNoSpace if self.is_compaction_unfinished() => self.alarms.is_waived = true,
+            // A member that catches up applies writes faster than it compacts, and may pass through a time when the store
+            // was full. That mustn't stop the others, and neither must data that they have outvoted.
+            Effect::RaiseNoSpace
+                if !self.readiness.has_caught_up
+                    || self.is_compaction_unfinished()
+                    || self.shared.is_outvoted() =>
+            {
+                self.alarms.is_waived = true
+            }
             Effect::RaiseNoSpace => {
                 let member_id = self.shared.member_id;
                 self.raise_alarm(
@@ -569,10 +576,12 @@ impl ApplyStage {
     }
 
     fn set_leadership(&mut self, leadership: Leadership, router: &dyn Router) {
+        // A leader that hears of a successor enters a new term.
+        let is_cut_off = self.is_leader() && self.leadership.term == leadership.term;
         self.leadership = leadership;
         if !self.is_leader() {
             self.corruption.abandon();
-            self.leadership_lost(router);
+            self.leadership_lost(is_cut_off, router);
             if self.replica.lessor.is_primary() {
                 self.demote(router);
             }

@@ -86,6 +86,7 @@ impl ApplyStage {
         self.check_fullness();
         if let Some(fullness) = self.quota_guard.unheeded.take()
             && !self.is_compaction_unfinished()
+            && !self.shared.is_outvoted()
         {
             self.repack_if_worthwhile(fullness, router);
             if fullness.must_compact(self.replica.machine.alarms().any(AlarmType::Nospace)) {

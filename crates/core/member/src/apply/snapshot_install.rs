@@ -23,7 +23,8 @@ use super::scrubbing::Scrubbing;
 use super::{ApplyStage, VersionWindow};
 use crate::config::Config;
 use crate::data_file_opening::{
-    db_options, find_free_pages, repair_received_membership, set_aside, storage_version, store_options,
+    db_options, find_free_pages, make_way_for_snapshot, repair_received_membership, storage_version,
+    store_options,
 };
 use crate::error::{ApplyError, Error, Fatal, invariant};
 use crate::message::{JobDone, JobResult, SnapshotTransfer, ToApply, ToFront, ToPeer, ToRaft, ToWal};
@@ -145,12 +146,12 @@ impl ApplyStage {
         let views = self.views.clone();
         let options = self.replica.machine.options().clone();
         let index = snapshot.index;
-        // A bad page may have kept us from checking that the snapshot includes what our file has.
-        let must_keep = overtaken.is_none() && self.replica.machine.store().db().damage().is_some();
+        let is_own_file = overtaken.is_none();
+        let is_damaged = self.replica.machine.store().db().damage().is_some();
         let unix_ms = self.shared.unix_ms(self.now);
         router.job(Job::new(JobKind::Install, move |router: &dyn Router| {
-            let make_way = || match must_keep {
-                true => set_aside(&disk, &config, aside::Reason::Repair, unix_ms, router),
+            let make_way = || match is_own_file {
+                true => make_way_for_snapshot(&disk, &config, is_damaged, unix_ms, router),
                 false => Ok(()),
             };
             let machine =
@@ -210,6 +211,11 @@ impl ApplyStage {
         );
         self.next_index = index + 1;
         let auth_was_enabled = self.replica.auth_enabled;
+        // Other tokens must stay, since a watch stream can't get a new one.
+        let (old, new) = (self.replica.machine.auth(), machine.auth());
+        for user in old.user_names().filter(|user| !old.keeps_login(user, new)) {
+            self.shared.tokens.revoke(Some(user));
+        }
         self.replica = Replica::new(
             *machine,
             VersionWindow::default(),
@@ -235,8 +241,6 @@ impl ApplyStage {
             router,
         );
         self.log_auth_change(auth_was_enabled, router);
-        // Revoke all tokens, because the snapshot may have deleted their users or changed their passwords.
-        self.shared.tokens.revoke(None);
         self.publish_replaced(&snapshot, router);
         self.versions.check_at(self.now);
         // The snapshot may cover the entry that publishes this member, and then we would never see that entry applied.

@@ -204,6 +204,11 @@ impl Frontend {
         }
         if is_learner {
             self.check_learner_count_is_agreed()?;
+        } else if self.config.has_auto_cluster && count(&self.shared.cluster_info(), None).0 == 1 {
+            // The new process would wait for a leader to admit it, and there can't be one without its vote.
+            let text = "mainstay: with --auto-cluster, a second voter that is added by hand would stop the cluster; \
+                        add it to the list and start it instead";
+            return Err(Status::with(Code::FailedPrecondition, text));
         }
         if self.config.strict_reconfig_check && !is_learner && !may_add_voter(&self.shared.cluster_info()) {
             return Err(error::MEMBER_NOT_ENOUGH_STARTED);

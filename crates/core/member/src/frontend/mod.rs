@@ -263,6 +263,8 @@ pub struct FrontendConfig {
     pub txn_ops_max: usize,
     /// `--strict-reconfig-check`: refuse membership changes that could cost the quorum.
     pub strict_reconfig_check: bool,
+    /// Whether `--auto-cluster` is set.
+    pub has_auto_cluster: bool,
     /// `--quota-backend-bytes`: 0 means the default of 2 GiB; a negative value means no quota.
     pub quota_bytes: i64,
     /// How long a request may wait for consensus: 5 s and two election timeouts.

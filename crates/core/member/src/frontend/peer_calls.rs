@@ -45,6 +45,9 @@ impl Frontend {
         self.begin(now);
         let request = match request {
             _ if self.shared.is_sidelined() => return Outcome::Done(Err(error::SIDELINED)),
+            PeerRequest::Leader(_) | PeerRequest::HashKv { .. } if self.shared.is_outvoted() => {
+                return Outcome::Done(Err(error::OUTVOTED));
+            }
             PeerRequest::Leader(_) if self.shared.is_fenced() => return Outcome::Done(Err(error::FENCED)),
             PeerRequest::Leader(request) => request,
             PeerRequest::HashKv { revision } => {

@@ -265,8 +265,7 @@ impl Loaded {
         shared.evicted = identity.evicted;
         shared.raft_status.set_election_timeout(config.election_timeout());
         shared.set_wall_clock(startup.now, startup.unix_ms);
-        let recorded = doubts::read(&**disk, &config.data_dir)
-            .map_err(|error| Error::io(&doubts::dir(&config.data_dir), error))?;
+        let recorded = crate::data_file_opening::recorded_doubts(disk, config)?;
         let was_outvoted = recorded.contains(&doubts::Doubt::Outvoted(identity.member_id));
         shared.set_outvoted(was_outvoted && config.first_data_check().is_some());
         if is_sidelined {
@@ -425,6 +424,7 @@ fn frontend_parts(
             request_bytes_max: config.request_bytes_max,
             txn_ops_max: config.txn_ops_max,
             strict_reconfig_check: config.strict_reconfig_check,
+            has_auto_cluster: config.has_auto_cluster,
             quota_bytes: config.quota_backend_bytes,
             request_timeout: config.request_timeout(),
             election_timeout: config.election_timeout(),

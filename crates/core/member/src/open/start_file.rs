@@ -16,7 +16,7 @@ use wal::{SnapshotRecord, snapfile};
 
 use super::snapshot_records::{earlier_snapshot_record, newest_snapshot_record};
 use crate::config::Config;
-use crate::data_file_opening::{db_options, open_read_only, set_aside};
+use crate::data_file_opening::{db_options, make_way_for_snapshot, open_read_only};
 use crate::error::{Error, REPAIR};
 
 /// Opens the data file in a directory without a WAL, and refuses it unless it is empty.
@@ -101,8 +101,8 @@ pub(super) fn open_with_log(
             });
         }
         check_received(disk, &received, start.index)?;
-        if held.is_some_and(|db| !db.check().is_empty()) {
-            set_aside(disk, config, aside::Reason::Repair, unix_ms, log)?;
+        if let Some(is_damaged) = held.map(|db| !db.check().is_empty()) {
+            make_way_for_snapshot(disk, config, is_damaged, unix_ms, log)?;
         }
         log.log(
             LogLine::info("Recovering from snapshot backend")

@@ -177,14 +177,12 @@ impl RaftStage {
     /// though others may have room. As a follower it can keep applying entries in memory.
     ///
     /// A stalled data file is treated the same way, since the leader would refuse proposals once its uncommitted
-    /// changes reached their memory limit. So is a leader that is outvoted or damaged, and can't send anybody its data.
+    /// changes reached their memory limit. So is a leader whose data is disputed or damaged, and can't send anybody its data.
     pub(super) fn transfer_from_unwritable_data_file(&mut self, router: &dyn Router) {
         let soft_state = self.raft.soft_state();
         let leader = Some(soft_state.leader).filter(|id| *id != MemberId::NONE);
         let counters = &self.shared.counters;
-        let is_in_doubt = self.shared.is_outvoted()
-            || counters.is_in_minority.get() > 0
-            || counters.data_file_damaged.get() > 0;
+        let is_in_doubt = counters.is_in_minority.get() > 0 || counters.data_file_damaged.get() > 0;
         // If the WAL hangs too, `transfer_from_stalled_disk` knows better whether the others' disks work.
         let is_stalled = self.shared.raft_status.data_file_is_stalled()
             && self.inflight_writes.stalled_ticks() <= self.election_ticks;
@@ -204,7 +202,7 @@ impl RaftStage {
         };
         let text = match self.file_full {
             true => "no space for the data file; leadership transfer starting",
-            false if is_in_doubt => "the data is damaged or outvoted; leadership transfer starting",
+            false if is_in_doubt => "the data is damaged or disputed; leadership transfer starting",
             false => "the disk of the data file is stuck; leadership transfer starting",
         };
         router.log(
@@ -216,9 +214,9 @@ impl RaftStage {
         self.raft.transfer(transferee);
     }
 
-    /// A sidelined member has to stand for election, because it may have the longest log. But it can't renew leases, so it
-    /// hands over at once. If the leadership comes back, it tries another voter, since that one may be sidelined too.
-    pub(super) fn transfer_from_sidelined_member(&mut self, router: &dyn Router) {
+    /// A sidelined or outvoted member has to stand for election, because it may have the longest log. But it can't renew
+    /// leases, so it hands over at once. If the leadership comes back, it tries another voter, since that one may be no better.
+    pub(super) fn transfer_from_distrusted_data(&mut self, router: &dyn Router) {
         self.recent_transferees.retain(|_, ticks| {
             *ticks -= 1;
             *ticks > 0
@@ -231,7 +229,7 @@ impl RaftStage {
         if let Some(transferee) = pick_transferee(&self.raft.status(), may_pick) {
             self.recent_transferees
                 .insert(transferee, ATTEMPT_TIMEOUTS * self.election_ticks);
-            let line = LogLine::warn("the data file is damaged; leadership transfer starting");
+            let line = LogLine::warn("the data is damaged or outvoted; leadership transfer starting");
             router.log(line.with_id("transferee-member-id", transferee));
             self.raft.transfer(transferee);
         }
@@ -259,9 +257,10 @@ impl RaftStage {
             |peer: &raft::PeerStatus| peer.recent_active || peer.state == raft::PeerState::Replicate;
         // A successor that hasn't taken over may be frozen, so the next attempt goes to another one.
         let another = pick_transferee(&status, |peer| is_alive(peer) && Some(peer.id) != asked);
+        let is_removed = !self.raft.conf_state().voters.contains(&status.id);
+        let has_term_begun = self.raft.term_at(self.raft.commit_index()) == Some(self.raft.term());
         match another.or_else(|| pick_transferee(&status, is_alive)) {
             Some(transferee) if status.soft_state.role == raft::Role::Leader && now < until => {
-                let is_removed = !self.raft.conf_state().voters.contains(&status.id);
                 let mut chosen = asked;
                 if is_removed && removal != Removal::Confirmed {
                     if removal == Removal::Unannounced
@@ -287,6 +286,8 @@ impl RaftStage {
                     removal,
                 };
             }
+            // The successor serves nothing until it has committed an entry, and we may be the only voter that can help it.
+            _ if asked.is_some() && !is_removed && !has_term_begun && now < until => {}
             _ => {
                 self.log_transfer_outcome(asked, router);
                 self.stop_state = StopState::Draining;

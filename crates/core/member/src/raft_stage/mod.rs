@@ -288,8 +288,8 @@ impl RaftStage {
                 self.listen_for_leader(now, router);
                 self.proposals.expire(now, router);
                 self.transfer_from_stalled_disk(router);
-                match self.shared.is_sidelined() {
-                    true => self.transfer_from_sidelined_member(router),
+                match self.shared.distrusts_data().is_some() {
+                    true => self.transfer_from_distrusted_data(router),
                     false => self.transfer_from_unwritable_data_file(router),
                 }
                 self.warn(router);

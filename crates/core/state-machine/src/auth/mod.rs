@@ -129,6 +129,12 @@ impl Auth {
         }
     }
 
+    /// Whether a login that was valid in this state would have outlasted the changes that have led to `later`.
+    pub fn keeps_login(&self, user: &[u8], later: &Auth) -> bool {
+        let password = |auth: &Auth| auth.users.get(user).map(|known| known.user.password.clone());
+        self.enabled == later.enabled && password(self) == password(later)
+    }
+
     /// Whether a user exists and can log in only with a certificate.
     pub fn lacks_password(&self, user: &[u8]) -> bool {
         let known = self.users.get(user);

@@ -421,6 +421,12 @@ impl<'a> Repair<'a> {
     /// may not be able to start again.
     pub fn check_source(mut self, sources: &mut dyn Sources, rows: &bbolt::Snapshot) -> Result<(), Obstacle> {
         self.live = Some(rows.clone());
+        // `check_wal_end` will need the target, and the whole cluster would wait for it.
+        if self.is_only_voter() {
+            sources
+                .newest_backup()
+                .map_err(|obstacle| obstacle.of("backups"))?;
+        }
         let answers = Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)));
         if answers.iter().any(Result::is_ok) {
             return Ok(());
@@ -451,7 +457,7 @@ impl<'a> Repair<'a> {
     fn check_wal_end(&mut self, sources: &mut dyn Sources) -> Result<(), Obstacle> {
         let mut newest_backup = || sources.newest_backup().map_err(|obstacle| obstacle.of("backups"));
         // The backups of a larger cluster may well be ahead of this member.
-        let is_only_voter = self.others.iter().all(|member| member.is_learner);
+        let is_only_voter = self.is_only_voter();
         let archived = || -> Result<LogIndex, Obstacle> {
             let newest = if is_only_voter { newest_backup()? } else { None };
             Ok(newest.map_or(LogIndex::ZERO, |end| end.index))
@@ -468,6 +474,10 @@ impl<'a> Repair<'a> {
         self.check_accepted(text)?;
         self.has_given_up_entries = true;
         Ok(())
+    }
+
+    fn is_only_voter(&self) -> bool {
+        self.others.iter().all(|member| member.is_learner)
     }
 
     /// Fails with `risk`, unless an operator has passed `--accept-loss`.

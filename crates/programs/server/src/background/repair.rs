@@ -83,6 +83,8 @@ pub enum Outcome {
 /// A member that isn't open yet.
 pub struct Stopped<'a> {
     pub repairs_max: usize,
+    /// Whether the previous process has made sure that the cluster can do without this member for a while.
+    pub has_turn: bool,
     pub config: &'a member::Config,
     pub dirs: &'a Directories,
     pub backups: Option<&'a backup::Settings>,
@@ -110,6 +112,7 @@ impl Stopped<'_> {
         let _stand_in = StandIn::start(clients, inbox.clone(), log)?;
         let mut others = Others::new(self.dialer, self.dirs, self.backups);
         others.inbox = Some((&inbox, arrivals));
+        others.answers_by = began.checked_add(patience).filter(|_| !self.has_turn);
         let damaged = self.dirs.disk.open(&path, Open::Read).ok();
         let is_replaced = || {
             damaged
@@ -153,10 +156,11 @@ impl Stopped<'_> {
                     logging::notify_systemd_status(text, Some(START_EXTENSION));
                     reasons.report(text, &reason, log);
                     *lock(&inbox.reason) = "no good copy is available yet, and its log says why".to_owned();
-                    if began.elapsed() >= patience {
+                    let pause = pause(began);
+                    if began.elapsed() + pause >= patience {
                         return Ok(Outcome::NoSourceYet);
                     }
-                    std::thread::sleep(pause(began));
+                    std::thread::sleep(pause);
                 }
             }
         }
@@ -369,6 +373,8 @@ struct Others<'a> {
     member_id: MemberId,
     /// `None` while the member is running, and only asks.
     inbox: Option<(&'a Inbox, Receiver<Arrival>)>,
+    /// When we stop waiting for sources that hang, because the cluster may be waiting for us.
+    answers_by: Option<Instant>,
     /// The members that have answered, and can store new entries.
     answering: Vec<MemberId>,
     one_is_repairing: bool,
@@ -387,11 +393,16 @@ impl<'a> Others<'a> {
             cluster_id: 0,
             member_id: MemberId::NONE,
             inbox: None,
+            answers_by: None,
             answering: Vec::new(),
             one_is_repairing: false,
             trial: None,
             recheck: bbolt::Scrub::default(),
         }
+    }
+
+    fn time_left(&self) -> Duration {
+        (self.answers_by).map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()))
     }
 
     /// Sends a [`Request`], notes what the response says about that member, and returns its body.
@@ -404,10 +415,11 @@ impl<'a> Others<'a> {
         let body = serde_json::json!(request).to_string();
         let mut response = Err(String::new());
         for url in &member.peer_urls {
+            let timeout = index.map_or(ANSWER_TIMEOUT, |_| self.time_left().min(ANSWER_TIMEOUT));
             let call = Call {
                 method: "POST",
                 body: body.clone().into(),
-                ..Call::get(REPAIR_PATH, ANSWER_TIMEOUT)
+                ..Call::get(REPAIR_PATH, timeout)
             };
             response = bootstrap::send(self.dialer, url, call);
             if response.is_ok() {
@@ -467,10 +479,12 @@ impl Sources for Others<'_> {
     }
 
     fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
-        let archive = self
-            .backups
-            .map(|backups| backups.location.archive(self.cluster_id));
-        archive.as_ref().map_or(Ok(None), newest_backup)
+        let Some(backups) = self.backups else {
+            return Ok(None);
+        };
+        let archive = backups.location.archive(self.cluster_id);
+        let newest = doctor_host::MayHang::new().within(self.time_left(), move || newest_backup(&archive));
+        newest.unwrap_or_else(|| Err(Obstacle::Passing("the target doesn't answer".to_owned())))
     }
 
     fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {

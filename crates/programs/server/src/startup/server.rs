@@ -735,7 +735,9 @@ fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
 
 /// If there is no good copy, the member starts on what it has, and only waits for one if even that is impossible.
 fn open_with_peers(setup: &mut Resolved, dirs: &recovery::Directories) -> Result<member::Member, StartError> {
-    let known = auto_cluster::inherited_damage().or_else(|| repair::recorded_damage(dirs));
+    let inherited = auto_cluster::inherited_damage();
+    let has_turn = inherited.is_some();
+    let known = inherited.or_else(|| repair::recorded_damage(dirs));
     let damage = match known {
         Some(damage) => damage,
         None => match open_member(setup) {
@@ -749,6 +751,7 @@ fn open_with_peers(setup: &mut Resolved, dirs: &recovery::Directories) -> Result
     loop {
         let stopped = repair::Stopped {
             repairs_max: setup.config.auto_repair_limit,
+            has_turn,
             config: &setup.member,
             dirs,
             backups: setup.repair_backups.as_ref(),
@@ -905,6 +908,7 @@ fn member_config(config: &Config, fronts: usize, log: &Log) -> Result<member::Co
         }),
         txn_ops_max: config.max_txn_ops,
         strict_reconfig_check: config.strict_reconfig_check,
+        has_auto_cluster: config.auto_cluster.is_some(),
         learners_max: usize::try_from(config.max_learners).unwrap_or(0),
         compaction_batch_limit: config.compaction_batch_limit,
         compaction_sleep_interval: config.compaction_sleep_interval,

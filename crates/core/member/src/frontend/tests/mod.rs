@@ -63,6 +63,7 @@ pub(super) fn config(line: ReleaseLine) -> FrontendConfig {
         request_bytes_max: 1_572_864,
         txn_ops_max: 128,
         strict_reconfig_check: true,
+        has_auto_cluster: false,
         quota_bytes: 0,
         request_timeout: Duration::from_secs(7),
         election_timeout: Duration::from_secs(1),

@@ -273,3 +273,35 @@ fn an_etcd_cluster_takes_up_the_mode_and_leaves_it_again() {
         assert_eq!(cluster.agree(&[0, 1, 2]), 3);
     }
 }
+
+#[test]
+fn a_cluster_of_one_refuses_a_second_voter_that_could_never_start() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "auto-by-hand", 1);
+    configure(&mut cluster, &[0]);
+    cluster.spawn(0, &[]);
+    wait_for_voters(&cluster, &[0]);
+    let (is_added, text) = cluster.try_ctl(0, &["member", "add", "m1", "--peer-urls=http://127.0.0.1:1"], "");
+    assert!(!is_added && text.contains("add it to the list"), "{text}");
+}
+
+#[test]
+fn a_member_that_has_run_by_accident_founds_no_cluster_beside_a_target() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "auto-leftover", 3);
+    cluster.spawn(0, &[&cluster.initial(&[0])]);
+    cluster.wait(0);
+    cluster.stop(0, Stop::Term);
+    configure(&mut cluster, &[0, 1, 2]);
+    let target = cluster.members[0].dir.join("backups");
+    fs::create_dir(&target).expect("the test's own files");
+    cluster
+        .flags
+        .push(format!("--backup-target={}", target.display()));
+    (0..3).for_each(|at| cluster.spawn(at, &[]));
+    wait_for_reason(&cluster, 1, "never held a key");
+    // It must not have left a backup either, or the advice would lead nowhere.
+    lose_disk(&mut cluster, 0);
+    cluster.spawn(0, &[]);
+    wait_for_voters(&cluster, &[0, 1, 2]);
+}

@@ -157,7 +157,16 @@ fn all_pages_show_their_data_and_pass_the_audit() {
         );
         let peer = visit.cluster.peer(0);
         let views: [(&str, &str, &[&str]); 19] = [
-            ("", "tr", &["m0", "Up", "Leader", "Mainstay 1."]),
+            (
+                "",
+                "tr",
+                &[
+                    "m0",
+                    "Up",
+                    "Leader",
+                    concat!("Mainstay ", env!("CARGO_PKG_VERSION")),
+                ],
+            ),
             (
                 "keys?prefix=/app/shop/",
                 "tr",

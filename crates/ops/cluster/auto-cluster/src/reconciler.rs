@@ -127,6 +127,13 @@ impl Reconciler {
         if let Some(reason) = fence.reason().filter(|reason| !may_grow(reason)) {
             return Step::Wait(format!("{} refuses writes, because {reason}", survey.own.name));
         }
+        if fence.reason().is_some() && cluster.would_grow_empty_beside_target() {
+            return Step::Wait(format!(
+                "{0} has a cluster of its own that never held a key, and the backup target may have the real data; stop {0}, \
+                 move its data directory away, and start it again",
+                survey.own.name
+            ));
+        }
         match own.leader {
             MemberId::NONE => Step::Wait(cluster.why_no_leader()),
             leader if leader == own.id && own.is_ready => self.lead(&cluster, now),
@@ -331,6 +338,13 @@ impl<'a> Cluster<'a> {
     fn has_list_to_itself(&self) -> bool {
         let known = || self.reports.values().chain(&self.newcomers);
         (self.survey.own.list.values()).all(|url| known().any(|report| report.url == *url))
+    }
+
+    /// Whether admitting the newcomers would get around their check of the backup target, without bringing them any keys.
+    fn would_grow_empty_beside_target(&self) -> bool {
+        let is_empty = self.own.store.is_some_and(|(_, _, revision)| revision.0 <= 1);
+        let mut newcomers = self.newcomers.iter().filter_map(|report| report.empty());
+        self.own.is_ready && is_empty && newcomers.any(|newcomer| newcomer.target.is_some())
     }
 
     fn is_silent(&self, member: &Member) -> bool {

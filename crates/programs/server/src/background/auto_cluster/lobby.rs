@@ -28,6 +28,8 @@ use crate::startup::bootstrap::{self, StandIn, StartError, Waiter};
 const PAUSE: Duration = Duration::from_millis(250);
 /// The additional pause after a look at the backup target, which may be charged by the request.
 const TARGET_PAUSE: Duration = Duration::from_secs(1);
+/// How long we wait for the target before we go back to watching our disk and the other members.
+const TARGET_PATIENCE: Duration = Duration::from_secs(10);
 /// How far systemd's start timeout is extended after each round.
 const START_EXTENSION: Duration = Duration::from_secs(120);
 
@@ -170,6 +172,7 @@ impl Lobby<'_> {
         let mut reasons = Reasons::new();
         let newcomer = || lock(&waiting.newcomer);
         let data_file = self.lock_data_file(config)?;
+        let target = doctor_host::MayHang::new();
         loop {
             let list = list.poll(&chores, self.log);
             if list
@@ -186,16 +189,18 @@ impl Lobby<'_> {
                 return Err(StartError::Changed(MADE_WAY));
             }
             let round = newcomer().begin_round(list);
-            wire::ask_all(self.dialer, &round.peers, &round.report, &|name, answer| {
-                newcomer().handle_answer(round.number, name, answer)
-            });
+            for (name, answer) in wire::ask_all(self.dialer, &round.peers, &round.report) {
+                newcomer().handle_answer(round.number, &name, answer);
+            }
             let mut action = newcomer().end_round(waiting.since.elapsed());
             let mut pause = PAUSE;
             if let (Action::CheckBackups, Some(backups)) = (&action, self.backups) {
-                let found = match backups.location.clusters() {
-                    Ok(clusters) if clusters.is_empty() => Backups::Absent,
-                    Ok(_) => Backups::Present,
-                    Err(error) => Backups::Unknown(error.to_string()),
+                let location = backups.location.clone();
+                let found = match target.within(TARGET_PATIENCE, move || location.clusters()) {
+                    Some(Ok(clusters)) if clusters.is_empty() => Backups::Absent,
+                    Some(Ok(_)) => Backups::Present,
+                    Some(Err(error)) => Backups::Unknown(error.to_string()),
+                    None => Backups::Unknown(format!("it hasn't answered within {TARGET_PATIENCE:?}")),
                 };
                 action = newcomer().handle_backups(found);
                 pause += TARGET_PAUSE;

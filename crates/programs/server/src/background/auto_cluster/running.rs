@@ -30,6 +30,8 @@ use crate::startup::bootstrap::StartError;
 /// The pause between two rounds while there is something to do, and while there isn't.
 const BUSY_PAUSE: Duration = Duration::from_millis(250);
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
+/// How long a start waits for the other processes once most have replied. They may be switched off.
+const STRAGGLER_PATIENCE: Duration = Duration::from_millis(300);
 
 // A founder must listen for long enough to hear from a member whose rounds are slowed by a peer that doesn't respond.
 const _: () = assert!(wire::TIMEOUT.as_millis() + IDLE_PAUSE.as_millis() < auto_cluster::LISTEN.as_millis());
@@ -159,7 +161,7 @@ impl Running {
             if record != stored && record.write(&*self.disk, &self.data_dir).is_ok() {
                 stored = record.clone();
             }
-            let survey = self.survey(&parts.dialer);
+            let survey = self.survey(&parts.dialer, first_look.is_some());
             let (step, moved) = self.fencing.update(|fence| {
                 let reconciler = &mut lock(&self.latest).reconciler;
                 (
@@ -213,14 +215,19 @@ impl Running {
         latest.list = list;
     }
 
-    fn survey(&self, dialer: &Dialer) -> Survey {
+    fn survey(&self, dialer: &Dialer, are_clients_waiting: bool) -> Survey {
         let own = self.report();
         let urls = lock(&self.latest).reconciler.urls(&own, self.since.elapsed());
-        let answers = Mutex::new(BTreeMap::new());
-        wire::ask_all(dialer, urls.iter().zip(&urls), &own, &|url, answer| {
-            drop(lock(&answers).insert(url.to_owned(), answer))
-        });
-        let answers = std::mem::take(&mut *lock(&answers));
+        let arrivals = wire::ask_all(dialer, urls.iter().zip(&urls), &own);
+        let mut answers = BTreeMap::new();
+        let mut patience = Duration::MAX;
+        while let Ok((url, answer)) = arrivals.recv_timeout(patience) {
+            answers.insert(url, answer);
+            let replies = answers.values().filter_map(Answer::report).count();
+            if are_clients_waiting && quorum::is_majority(replies, own.list.len()) {
+                patience = STRAGGLER_PATIENCE;
+            }
+        }
         let info = self.shared.cluster_info();
         let ids = info.members.iter().map(|member| member.id);
         Survey {

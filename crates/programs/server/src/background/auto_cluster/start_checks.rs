@@ -59,8 +59,8 @@ pub(super) fn is_no_clone(
         None => Ok(()),
         Some(url) => Err(StartError::Settings(format!(
             "this data directory comes from the cluster that is still running at {url}, which is not in the list. To move \
-             a member, stop it at its old address, and give the others the new list. To make a separate copy of the \
-             cluster, restore a snapshot instead"
+             this member, stop it at its old address, and change only its own URL in its list until it has rejoined. To make \
+             a separate copy of the cluster, restore a snapshot instead"
         ))),
     }
 }

@@ -1,5 +1,6 @@
 //! Encodes questions and their answers as HTTP requests to the peer port.
 
+use std::sync::mpsc::{Receiver, channel};
 use std::thread;
 use std::time::Duration;
 
@@ -17,19 +18,21 @@ pub fn ask(dialer: &Dialer, url: &str, own: &Report) -> Answer {
     answer(bootstrap::send(dialer, url, question(own)))
 }
 
-/// Asks at the URLs in `peers` all at once, and passes each answer to `take` as it arrives, along with its key. A
-/// question whose thread can't be started stays unanswered.
+/// Asks at the URLs in `peers` all at once, and delivers each answer as it arrives, along with its key. A question whose
+/// thread can't be started stays unanswered.
 pub fn ask_all<'a>(
     dialer: &Dialer,
     peers: impl IntoIterator<Item = (&'a String, &'a String)>,
     own: &Report,
-    take: &(dyn Fn(&str, Answer) + Sync),
-) {
-    thread::scope(|scope| {
-        for (key, url) in peers {
-            let _ = thread::Builder::new().spawn_scoped(scope, move || take(key, ask(dialer, url, own)));
-        }
-    });
+) -> Receiver<(String, Answer)> {
+    let (sender, answers) = channel();
+    for (key, url) in peers {
+        let (key, url, call) = (key.clone(), url.clone(), question(own));
+        let (dialer, sender) = (dialer.clone(), sender.clone());
+        let ask = move || drop(sender.send((key, answer(bootstrap::send(&dialer, &url, call)))));
+        drop(thread::Builder::new().spawn(ask));
+    }
+    answers
 }
 
 fn question(report: &Report) -> Call {

@@ -19,6 +19,9 @@ const SPLIT_FILL_QUARTERS: usize = 3;
 /// in a run of consecutive pages, and its neighbours may be stored in the same run. Sharing saves space, but a change
 /// to any of the pairs rewrites the whole run.
 const SHARED_RUN_PAGES_MAX: usize = 4;
+/// The same for just two pairs. bbolt never leaves a pair alone (node.go, splitIndex), and a quota must hold as much as it does
+/// in etcd. Beyond this length, the difference is at most 3%.
+const RUN_OF_TWO_PAGES_MAX: usize = 32;
 
 /// One write to a B+ tree. If the key names a bucket, the value is that bucket's header.
 pub(crate) struct Op<'a> {
@@ -473,7 +476,11 @@ fn cuts(
     for at in 0..count {
         let next = size(at);
         let full = bytes >= enough || bytes + next > limit;
-        if at - start >= count_min && count - at >= count_min && full && !shares_run(bytes, next, page_size) {
+        if at - start >= count_min
+            && count - at >= count_min
+            && full
+            && !shares_run(bytes, at - start, next, page_size)
+        {
             ends.push(at);
             (start, bytes) = (at, HEADER_BYTES);
         }
@@ -483,15 +490,17 @@ fn cuts(
     ends
 }
 
-/// Whether to store the next element (`next` bytes) together with the preceding content (`bytes` bytes) when one of
-/// them is larger than a page. We do so if they need fewer pages together than apart, up to `SHARED_RUN_PAGES_MAX`.
-fn shares_run(bytes: usize, next: usize, page_size: usize) -> bool {
+/// Whether to store the next element (`next` bytes) with the preceding `count` (`bytes` bytes) although their page is full. We
+/// only do so if they need fewer pages together than apart.
+fn shares_run(bytes: usize, count: usize, next: usize, page_size: usize) -> bool {
     let alone = HEADER_BYTES + next;
-    if bytes <= page_size && alone <= page_size {
-        return false;
-    }
+    let pages_max = match count {
+        1 => RUN_OF_TWO_PAGES_MAX,
+        _ if bytes <= page_size && alone <= page_size => return false,
+        _ => SHARED_RUN_PAGES_MAX,
+    };
     let together = pages_for(bytes + next, page_size);
-    together <= SHARED_RUN_PAGES_MAX && together < pages_for(bytes, page_size) + pages_for(alone, page_size)
+    together <= pages_max && together < pages_for(bytes, page_size) + pages_for(alone, page_size)
 }
 
 #[cfg(test)]
@@ -522,7 +531,9 @@ mod tests {
         check(&[100; 20], 1, true, &[9, 18, 20]);
         // An element that is larger than a page is stored by itself, unless storing it with its neighbours takes fewer
         // pages.
-        check(&[100, 5000, 100], 1, false, &[1, 2, 3]);
+        check(&[100, 5000, 100], 1, false, &[2, 3]);
+        check(&[480; 4], 1, true, &[2, 4]);
+        check(&[2100; 4], 1, true, &[2, 4]);
         check(&[1300, 1300, 100], 1, false, &[3]);
         check(&[100, 1100, 100], 1, true, &[3]);
         // Each branch page keeps at least two children, however long their keys are.

@@ -42,6 +42,7 @@ pub struct Shrink {
     has_begun: bool,
     /// The size of the file when the current pass began.
     size_before: u64,
+    in_use_before: u64,
     /// The txid of the newest commit when the defragmentation started, or when its latest pass ended. As long as a
     /// reader is using an earlier commit, the next steps can't free or erase the pages that it holds.
     barrier: u64,
@@ -73,6 +74,7 @@ impl Shrink {
             stage: Stage::first(),
             has_begun: false,
             size_before: db.size(),
+            in_use_before: db.size_in_use(),
             barrier: db.snapshot().txid(),
         }
     }
@@ -142,7 +144,10 @@ impl Shrink {
         let size = self.db.size();
         let freed = self.size_before.saturating_sub(size);
         self.size_before = size;
-        match freed > size / PASS_FREES_ONE_OF {
+        // Pages that this pass has emptied by packing can only be cut off by the next.
+        let in_use = self.db.size_in_use();
+        let packed = std::mem::replace(&mut self.in_use_before, in_use).saturating_sub(in_use);
+        match freed.max(packed) > size / PASS_FREES_ONE_OF {
             true => Stage::first(),
             false => Stage::Erase { page: 0 },
         }

@@ -13,6 +13,8 @@ const COMPACT_PERCENT: u64 = 95;
 /// Beyond this percentage, only small writes are accepted, so that no client can outrun a compaction.
 const SMALL_ONLY_PERCENT: u64 = 98;
 const SMALL_WRITE_BYTES: u64 = 4 << 10;
+/// Kubernetes begins most deletions with an update, which adds a timestamp, a grace period and perhaps a finalizer.
+const DELETION_MARK_BYTES: u64 = 128;
 /// A resource with less than this fraction of the quota is never large.
 const TINY_DIVISOR: u64 = 500;
 
@@ -67,11 +69,11 @@ impl Fullness {
         (reader.size(prefix).stored_bytes() >= large).then_some(prefix)
     }
 
-    /// How many bytes an update may add to an object of such a resource. It shrinks with the room, so that no number of
-    /// updates can use that up either.
+    /// How many bytes an update may add to an object of such a resource. It shrinks with the room, so that updates can
+    /// hardly use that up either.
     pub(crate) fn growth_bytes_max(self) -> u64 {
         let room_at_first = self.percent(COMPACT_PERCENT - STOP_GROWTH_PERCENT).max(1);
-        SMALL_GROWTH_BYTES.saturating_mul(self.room()) / room_at_first
+        DELETION_MARK_BYTES.max(SMALL_GROWTH_BYTES.saturating_mul(self.room()) / room_at_first)
     }
 
     /// How much the current objects can grow until they alone reach [`COMPACT_PERCENT`].
@@ -79,10 +81,12 @@ impl Fullness {
         self.percent(COMPACT_PERCENT).saturating_sub(self.needed)
     }
 
-    /// Whether a write of this size fits. None is refused before a compaction is due, because nothing would make room for it.
+    /// Whether a write of this size fits. None is refused unless a compaction is due and has something to free, because
+    /// nothing would make room for it.
     pub(crate) fn has_room_for(self, bytes: u64) -> bool {
         bytes <= SMALL_WRITE_BYTES
             || self.used < self.percent(COMPACT_PERCENT)
+            || self.used < self.needed + self.quota / TINY_DIVISOR
             || self.used + bytes <= self.percent(SMALL_ONLY_PERCENT)
     }
 }

@@ -89,7 +89,7 @@ impl Client {
                 attempts.push(async move {
                     (
                         endpoint,
-                        Client::dial(config, endpoint, tls, dial::WINDOW_BYTES).await,
+                        Client::dial(config, endpoint, tls, dial::WINDOW_BYTES, true).await,
                     )
                 });
             }
@@ -151,10 +151,11 @@ impl Client {
         endpoint: &str,
         tls: Option<&ClientSide>,
         window_bytes: u32,
+        speaks_first: bool,
     ) -> Result<Client, DialError> {
         let owner = Arc::new(());
         let calls = Arc::downgrade(&owner);
-        let attempt = dial::connect(endpoint, tls, config.keepalive, window_bytes, owner);
+        let attempt = dial::connect(endpoint, tls, config.keepalive, window_bytes, speaks_first, owner);
         // As in etcd, 0 means no limit.
         let limit = match config.dial_timeout.is_zero() {
             true => Duration::MAX,

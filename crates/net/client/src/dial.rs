@@ -39,6 +39,8 @@ pub const SMALL_WINDOW_BYTES: u32 = 1 << 20;
 pub const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// The shortest interval between keepalive pings, as in grpc-go (internal/internal.go, KeepaliveMinPingTime).
 const PING_INTERVAL_MIN: Duration = Duration::from_secs(10);
+/// A call that ends sooner than this may go unnoticed, but then it has usually been answered.
+const LOOK_FOR_CALLS_EVERY: Duration = Duration::from_millis(200);
 
 const PEER_PORT: &str = "if this is the port for members (2380), use that for clients (2379)";
 
@@ -84,11 +86,14 @@ pub fn open(config: &Config) -> BoxFuture<'_, Result<RawConnection, Error>> {
 
 /// Opens an HTTP/2 connection to one endpoint, and returns it with the `:authority` value for its requests. Each open
 /// call must hold a clone of `calls`, which is how the keepalive task knows whether the connection is idle.
+///
+/// A member that can't serve only answers a client that `speaks_first`, in order to say why.
 pub async fn connect(
     endpoint: &str,
     tls: Option<&ClientSide>,
     keepalive: Keepalive,
     window_bytes: u32,
+    speaks_first: bool,
     calls: Arc<()>,
 ) -> Result<(SendRequest<Bytes>, String), DialError> {
     let opened = open_one(endpoint, tls).await?;
@@ -113,7 +118,7 @@ pub async fn connect(
         .handshake(io)
         .await
         .map_err(|error| failed(&io::Error::other(error)))?;
-    tokio::spawn(drive(connection, keepalive, calls));
+    tokio::spawn(drive(connection, keepalive, speaks_first, calls));
     // Wait for the server's first bytes before declaring success. The kernel accepts connections even if the server
     // hangs, and with TLS 1.3 the server checks our certificate only after our side of the handshake is done.
     let ended = || Err(io::ErrorKind::ConnectionAborted.into());
@@ -378,7 +383,12 @@ impl<R: AsyncRead + Unpin> AsyncRead for PlainReader<R> {
 }
 
 /// Drives a connection until it ends, or until the server does not respond to a ping.
-async fn drive(mut connection: Connection<Box<dyn Io>, Bytes>, keepalive: Keepalive, calls: Arc<()>) {
+async fn drive(
+    mut connection: Connection<Box<dyn Io>, Bytes>,
+    keepalive: Keepalive,
+    speaks_first: bool,
+    calls: Arc<()>,
+) {
     let mut pings = connection.ping_pong().expect("nobody else has taken it");
     // As in grpc-go, a timeout of 0 selects the default of 20 seconds.
     let timeout = match keepalive.timeout.is_zero() {
@@ -386,20 +396,16 @@ async fn drive(mut connection: Connection<Box<dyn Io>, Bytes>, keepalive: Keepal
         false => keepalive.timeout,
     };
     let silent = async {
-        // A member that can't serve yet only answers clients that speak first, and we want to hear its reasons.
-        let greeting = tokio::time::timeout(
-            timeout.max(keepalive.time).max(PING_INTERVAL_MIN),
-            pings.ping(Ping::opaque()),
-        );
-        match greeting.await {
-            Ok(Ok(_)) if !keepalive.time.is_zero() => {}
-            Err(_) if !keepalive.time.is_zero() => return,
-            _ => std::future::pending().await,
+        // If the server never answers, the caller's dial timeout ends the connection.
+        let is_broken = speaks_first && pings.ping(Ping::opaque()).await.is_err();
+        if is_broken || keepalive.time.is_zero() {
+            std::future::pending::<()>().await;
         }
         loop {
             tokio::time::sleep(keepalive.time.max(PING_INTERVAL_MIN)).await;
-            if !keepalive.without_calls && Arc::strong_count(&calls) == 1 {
-                continue;
+            // As in grpc-go, a ping that is due waits for the next call.
+            while !keepalive.without_calls && Arc::strong_count(&calls) == 1 {
+                tokio::time::sleep(LOOK_FOR_CALLS_EVERY).await;
             }
             let ping = pings.ping(Ping::opaque());
             match tokio::time::timeout(timeout, ping).await {

@@ -22,6 +22,8 @@ use crate::stream::Stream;
 
 /// How long to wait after a failed connection attempt before dialing that endpoint again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// How long a call waits while no endpoint can be reached. etcd's client waits until the call's deadline.
+const CONNECTION_PATIENCE: Duration = Duration::from_secs(60);
 /// The maximum number of calls per connection with [`WhenFull::Connect`]. At this number, the calls' flow-control
 /// windows add up to half of the connection's window. Calls whose responses go unread therefore can't use up the
 /// connection's window and block other calls.
@@ -43,6 +45,8 @@ pub struct Pool {
     endpoints: Mutex<Arc<[Arc<Endpoint>]>>,
     /// Counts calls, to rotate the endpoint that is tried first.
     calls: AtomicUsize,
+    /// Wakes the calls that wait for any connection.
+    dialed: Arc<tokio::sync::Notify>,
     when_full: WhenFull,
 }
 
@@ -72,6 +76,7 @@ impl Pool {
             tls,
             endpoints: Mutex::new(endpoints),
             calls: AtomicUsize::new(0),
+            dialed: Arc::default(),
             when_full,
         })
     }
@@ -97,7 +102,7 @@ impl Pool {
     /// Opens a call at the next endpoint. This sends only the headers.
     ///
     /// # Errors
-    /// If no endpoint can be reached. In that case nothing has been sent.
+    /// If no endpoint can be reached within a minute. In that case nothing has been sent.
     pub fn stream<'a>(
         &'a self,
         method: &'a str,
@@ -107,38 +112,30 @@ impl Pool {
     }
 
     async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
-        let endpoints = lock(&self.endpoints).clone();
         let first = self.calls.fetch_add(1, Ordering::Relaxed);
-        let count = endpoints.len();
-        let in_turn = (0..count).map(|at| &endpoints[first.wrapping_add(at) % count]);
-        let in_turn: Vec<&Arc<Endpoint>> = in_turn.collect();
-        for endpoint in &in_turn {
-            match endpoint.client() {
-                Some(client) => match client.stream(method, metadata).await {
-                    Ok(stream) => return Ok(stream),
-                    Err(_) => endpoint.forget(&client),
-                },
-                None => self.connect_in_background(endpoint),
-            }
-        }
-        let mut last = "there are no endpoints".to_owned();
-        for endpoint in in_turn {
-            let connected = endpoint.connect(&self.config, self.tls.as_deref()).await;
-            match connected {
-                Ok(client) => match client.stream(method, metadata).await {
-                    Ok(stream) => return Ok(stream),
-                    Err(status) => {
-                        endpoint.forget(&client);
-                        last = format!("{}: {}", endpoint.url, status.message);
+        let until = Instant::now() + CONNECTION_PATIENCE;
+        loop {
+            let dialed = self.dialed.notified();
+            let endpoints = lock(&self.endpoints).clone();
+            let count = endpoints.len();
+            for endpoint in (0..count).map(|at| &endpoints[first.wrapping_add(at) % count]) {
+                if let Some(client) = endpoint.client() {
+                    match client.stream(method, metadata).await {
+                        Ok(stream) => return Ok(stream),
+                        Err(status) if status.code != Code::Unavailable => return Err(status),
+                        Err(_) => endpoint.forget(&client),
                     }
-                },
-                Err(error) => last = format!("{}: {error}", endpoint.url),
+                }
+                self.connect_in_background(endpoint);
             }
+            if Instant::now() >= until {
+                let last = endpoints.iter().find_map(|endpoint| endpoint.last_error());
+                let last = last.as_deref().unwrap_or("none has answered");
+                let text = format!("no endpoint can be reached, the last error is: {last}");
+                return Err(Status::with(Code::Unavailable, text));
+            }
+            drop(tokio::time::timeout(RETRY_PAUSE, dialed).await);
         }
-        Err(Status::with(
-            Code::Unavailable,
-            format!("no endpoint can be reached, the last error is: {last}"),
-        ))
     }
 
     fn connect_in_background(&self, endpoint: &Arc<Endpoint>) {
@@ -149,7 +146,12 @@ impl Pool {
         let endpoint = endpoint.clone();
         let config = self.config.clone();
         let tls = self.tls.clone();
-        tokio::spawn(async move { endpoint.connect(&config, tls.as_deref()).await.is_ok() });
+        let dialed = self.dialed.clone();
+        tokio::spawn(async move {
+            if endpoint.connect(&config, tls.as_deref()).await {
+                dialed.notify_waiters();
+            }
+        });
     }
 }
 
@@ -170,33 +172,29 @@ impl Endpoint {
         client.filter(|client| self.when_full == WhenFull::Wait || !client.is_full(LASTING_CALLS_MAX))
     }
 
-    /// Connects to the endpoint. If another call is already connecting, waits and shares its result.
-    async fn connect(&self, config: &Config, tls: Option<&ClientSide>) -> Result<Arc<Client>, String> {
+    fn last_error(&self) -> Option<String> {
+        let (_, error) = self.failed.try_lock().ok()?.clone()?;
+        Some(format!("{}: {error}", self.url))
+    }
+
+    /// Connects to the endpoint, unless another task has just tried. Returns whether there is a new connection.
+    async fn connect(&self, config: &Config, tls: Option<&ClientSide>) -> bool {
         let mut failed = self.failed.lock().await;
-        if let Some(client) = self.client() {
-            return Ok(client);
-        }
-        if let Some((at, error)) = &*failed
-            && at.elapsed() < RETRY_PAUSE
-        {
-            return Err(error.clone());
+        if self.client().is_some() || failed.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) {
+            return false;
         }
         let window_bytes = match self.when_full {
             WhenFull::Wait => WINDOW_BYTES,
             WhenFull::Connect => SMALL_WINDOW_BYTES,
         };
-        match Client::dial(config, &self.url, tls, window_bytes).await {
+        *failed = match Client::dial(config, &self.url, tls, window_bytes, false).await {
             Ok(client) => {
-                let client = Arc::new(client);
-                *lock(&self.connected) = Some(client.clone());
-                *failed = None;
-                Ok(client)
+                *lock(&self.connected) = Some(Arc::new(client));
+                None
             }
-            Err(DialError::Permanent(error) | DialError::Temporary(error)) => {
-                *failed = Some((Instant::now(), error.clone()));
-                Err(error)
-            }
-        }
+            Err(DialError::Permanent(error) | DialError::Temporary(error)) => Some((Instant::now(), error)),
+        };
+        failed.is_none()
     }
 
     /// Forgets a broken connection, unless another call has already replaced it.

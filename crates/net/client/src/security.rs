@@ -44,7 +44,11 @@ impl Security {
         if !requested && !needed {
             return Ok(None);
         }
-        let side = ClientSide::new(info, &[protocol]).map_err(|error| Error::Settings(error.to_string()))?;
+        let protocols: &[&str] = match protocol {
+            "http/1.1" => &[tls::OWN_HTTP1, protocol],
+            _ => &[protocol],
+        };
+        let side = ClientSide::new(info, protocols).map_err(|error| Error::Settings(error.to_string()))?;
         Ok(needed.then(|| Arc::new(side)))
     }
 }

@@ -205,6 +205,15 @@ fn prefix(length: usize) -> Result<[u8; 5], Status> {
 }
 
 pub(crate) fn broken(error: h2::Error) -> Status {
+    // A server that stops gracefully says which calls it hasn't looked at (RFC 9113, 8.7).
+    let unprocessed = if error.is_go_away() {
+        h2::Reason::NO_ERROR
+    } else {
+        h2::Reason::REFUSED_STREAM
+    };
+    if error.is_remote() && error.reason() == Some(unprocessed) {
+        return api::error::NO_CONNECTION;
+    }
     Status::with(Code::Unavailable, format!("error reading from server: {error}"))
 }
 

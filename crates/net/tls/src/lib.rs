@@ -45,3 +45,6 @@ pub use self_signed::{SelfSigned, make_self_signed};
 pub use server::ServerSide;
 pub use side::Side;
 pub use suites::{CipherSuites, cipher_suites};
+
+/// The ALPN name under which our own commands speak HTTP/1.1. Unlike a header, it can't have passed through a proxy.
+pub const OWN_HTTP1: &str = "mainstay-http/1.1";

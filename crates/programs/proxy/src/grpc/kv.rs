@@ -85,12 +85,20 @@ impl Kv {
         };
         let mut ranges = Vec::new();
         written_ranges(&request, &mut ranges);
+        // A decoded transaction can be a hundred times as large as its message, so we don't wait with one needlessly.
+        let leasing = self
+            .leasing
+            .as_ref()
+            .filter(|_| !ranges.is_empty() && !has_empty_key(&ranges))
+            .zip(Some(request));
+        ranges.truncate(INVALIDATED_RANGES_MAX + 1);
+        ranges.shrink_to_fit();
         if ranges.is_empty() {
             return self.store.call(method, message, caller).await;
         }
         self.invalidate(&ranges);
-        let result = match &self.leasing {
-            Some(leasing) if !has_empty_key(&ranges) => leasing.write(request, caller).await.map(encode),
+        let result = match leasing {
+            Some((leasing, request)) => leasing.write(request, caller).await.map(encode),
             _ => self.store.call(method, message, caller).await,
         };
         // Invalidate again, because a read may have cached an old value while the write was in flight.

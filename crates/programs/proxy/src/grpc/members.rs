@@ -1,7 +1,7 @@
-//! The proxy's connections to the members. Most messages are forwarded without being decoded. This layer never retries
-//! a call, because only the client knows whether its request is safe to repeat.
+//! The proxy's connections to the members. Most messages are forwarded without being decoded. This layer only retries
+//! a call that a member has refused unread, because only the client knows whether its request is safe to repeat.
 
-use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
+use api::error::{Code, NO_CONNECTION, REQUEST_TOO_MANY_REQUESTS, Status};
 use api::method::{Method, Shape};
 use api::version::ReleaseLine;
 use budget::Purpose;
@@ -14,6 +14,8 @@ use crate::grpc::caller::Caller;
 
 /// The memory charged for a stream to a member, excluding its key range and token.
 pub const STREAM_BYTES: usize = 8 << 10;
+/// How often we try again after a member has refused a call unread.
+const RETRIES_MAX: usize = 3;
 
 /// The connections to the members.
 pub struct Members {
@@ -48,6 +50,16 @@ impl Members {
 
     /// Sends a request and returns the only response.
     pub async fn unary(&self, path: &str, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
+        for _ in 0..RETRIES_MAX {
+            match self.attempt(path, message.clone(), caller).await {
+                Err(status) if status == NO_CONNECTION => {}
+                result => return result,
+            }
+        }
+        self.attempt(path, message, caller).await
+    }
+
+    async fn attempt(&self, path: &str, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
         let work = async {
             let mut stream = self.open(path, message, caller).await?;
             let bytes = caller.memory.cap(stream.next_length().await?.unwrap_or(0));

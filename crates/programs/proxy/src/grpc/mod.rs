@@ -2,7 +2,7 @@
 //! (server/etcdmain/grpc_proxy.go).
 //!
 //! To a client, the proxy looks like a member. It forwards most calls unchanged, and takes load off the cluster by
-//! coalescing watches on the same key range, multiplexing lease renewals and caching serializable reads. It has no
+//! coalescing watches on the same key range and caching serializable reads. It has no
 //! persistent state and makes no authorization decisions itself: the client's auth token is passed along with each
 //! call.
 //!
@@ -50,7 +50,6 @@ use tokio::task::{LocalSet, spawn_local};
 use self::cluster::{Advertised, Cluster};
 use self::flags::Settings;
 use self::kv::Kv;
-use self::lease::Renewals;
 use self::leasing::Leasing;
 use self::listeners::Server;
 use self::members::Members;
@@ -245,7 +244,6 @@ fn services(settings: &Settings, members: Members, log: &Log) -> Rc<Services> {
     Rc::new(Services {
         kv: Kv::new(store.clone(), leasing, metrics.clone()),
         watches: Watches::new(store.clone(), memory.clone(), metrics.clone()),
-        renewals: Renewals::new(store.clone(), memory.clone()),
         memory,
         cluster,
         store,

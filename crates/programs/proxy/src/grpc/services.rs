@@ -19,7 +19,7 @@ use prost::Message;
 use crate::grpc::caller::Caller;
 use crate::grpc::cluster::Cluster;
 use crate::grpc::kv::Kv;
-use crate::grpc::lease::Renewals;
+use crate::grpc::lease;
 use crate::grpc::metrics::{CallRecord, Metrics};
 use crate::grpc::reply::{Outbox, Reply, send};
 use crate::grpc::requests::Requests;
@@ -33,7 +33,6 @@ pub struct Services {
     pub store: Rc<Store>,
     pub kv: Kv,
     pub watches: Rc<Watches>,
-    pub renewals: Rc<Renewals>,
     pub cluster: Rc<Cluster>,
     pub metrics: Rc<Metrics>,
     pub log: Log,
@@ -134,7 +133,7 @@ impl Services {
             match log.route {
                 Route::Member(Method::Watch) => self.watches.clone().serve(requests, outbox, client).await,
                 Route::Member(Method::LeaseKeepAlive) => {
-                    self.renewals.clone().serve(requests, outbox, client).await
+                    lease::serve(&self.store.members, requests, &outbox, &client).await
                 }
                 _ => self.forward(&log, requests, &outbox, &client).await,
             }

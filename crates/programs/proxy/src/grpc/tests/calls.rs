@@ -129,8 +129,10 @@ fn each_renewal_reaches_a_member() {
         assert_eq!(call.request::<LeaseKeepAliveRequest>().await, request);
         let mut second = proxy.open(Method::LeaseKeepAlive, &[]).await;
         second.send(&request).unwrap();
-        assert_eq!(call.request::<LeaseKeepAliveRequest>().await, request);
-        for (client, ttl) in [(&mut first, 5), (&mut second, 0)] {
+        let mut other = member.call(Method::LeaseKeepAlive).await;
+        assert_eq!(other.request::<LeaseKeepAliveRequest>().await, request);
+        // Neither waits behind the other.
+        for (client, call, ttl) in [(&mut second, &mut other, 0), (&mut first, &mut call, 5)] {
             let response = LeaseKeepAliveResponse {
                 header: None,
                 id: 7,
@@ -268,5 +270,19 @@ fn a_list_is_refused_by_its_announced_length_while_memory_is_short() {
         let request = api::etcdserverpb::RangeRequest::default();
         let (result, _call) = tokio::join!(proxy.call::<()>(Method::Range, &request), announce);
         assert_eq!(result, Err(api::error::REQUEST_TOO_MANY_REQUESTS));
+    });
+}
+
+#[test]
+fn only_a_write_that_was_refused_unread_is_sent_again() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let mut put = proxy.open(Method::Put, &[]).await;
+        put.send(&()).and_then(|()| put.finish()).unwrap();
+        for status in [api::error::NO_CONNECTION, api::error::TIMEOUT] {
+            member.call(Method::Put).await.end(Err(status));
+        }
+        assert_eq!(put.next().await, Err(api::error::TIMEOUT));
     });
 }

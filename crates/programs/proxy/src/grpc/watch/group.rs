@@ -24,20 +24,18 @@ const RECENT_BYTES_MAX: usize = 256 << 10;
 /// How many responses with past events a group remembers.
 const RECENT_MAX: usize = 1000;
 
-/// What watchers must have in common to share a group: the key range, and whether they require a leader.
+/// What watchers must have in common to share a group: the key range, whether they require a leader, and the auth token.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Span {
     pub key: Bytes,
     pub range_end: Bytes,
     pub requires_leader: bool,
+    pub token: Option<String>,
 }
 
 /// A set of client watchers that are all served by a single watch on a member.
 pub struct Group {
     pub span: Span,
-    /// The auth token used for the member's watch. Watchers may have different tokens, so the permissions of each
-    /// watcher are checked separately.
-    pub token: Option<String>,
     /// The first revision whose events the group has not received.
     next: Cell<Revision>,
     watchers: RefCell<BTreeMap<u64, Rc<Watcher>>>,
@@ -60,20 +58,13 @@ struct Recent {
 
 impl Group {
     /// Creates a group whose watch starts at revision `next`. Returns `None` if there is no memory for it.
-    pub fn new(
-        span: Span,
-        token: Option<String>,
-        next: Revision,
-        memory: &Budget,
-        metrics: &Rc<Metrics>,
-    ) -> Option<Rc<Group>> {
-        let length = span.key.len() + span.range_end.len() + token.as_ref().map_or(0, String::len);
+    pub fn new(span: Span, next: Revision, memory: &Budget, metrics: &Rc<Metrics>) -> Option<Rc<Group>> {
+        let length = span.key.len() + span.range_end.len() + span.token.as_ref().map_or(0, String::len);
         let reservation = memory
             .try_reserve(Purpose::Watchers, STREAM_BYTES + length)
             .ok()?;
         Some(Rc::new(Group {
             span,
-            token,
             next: Cell::new(next),
             watchers: RefCell::default(),
             recent: RefCell::new(Recent {

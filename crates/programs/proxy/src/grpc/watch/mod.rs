@@ -9,16 +9,14 @@
 //! When the connection to a member breaks, the group resumes after its last event on another member, and its watchers
 //! don't notice.
 //!
-//! The member only sees the token that opened the group's watch. To keep users from joining a group whose keys they may
-//! not read, the proxy reads the range with each new watcher's own token. It repeats this check every few seconds for
-//! watchers whose token differs from the group's.
+//! Only watchers with the same auth token share a group, so the member can check their permissions as it would without us.
 
 mod batch;
 mod group;
 mod watcher;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -58,9 +56,6 @@ const WATCHER_BYTES: usize = 512;
 /// How often a group that is catching up sends a progress request, to find out whether it has received all events.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often to recheck a watcher's permissions if its auth token isn't the one that opened the shared watch on the
-/// member.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a group keeps its watch on the member open after it has stopped reading because its clients are slow. The
 /// member counts unsent events against our connection's memory budget, and all groups share that connection, so a
 /// stalled watch must not stay open for long.
@@ -124,34 +119,7 @@ impl Watches {
     ) -> Result<(), Status> {
         let stream = ClientStream::new(outbox, caller.token.clone(), caller.requires_leader);
         let _open = OpenStream(stream.clone());
-        tokio::select! {
-            result = self.serve_requests(&stream, requests, &caller) => result,
-            refusal = self.recheck(&stream) => Err(refusal),
-        }
-    }
-
-    /// Periodically checks that the client may still read the ranges it watches, and returns an error once a check
-    /// fails. The error makes the client reconnect, so a client whose token has merely expired can get a new token.
-    async fn recheck(&self, stream: &ClientStream) -> Status {
-        loop {
-            tokio::time::sleep(RECHECK_INTERVAL).await;
-            let groups = stream
-                .watchers
-                .borrow()
-                .values()
-                .filter_map(|watcher| watcher.group())
-                .collect::<Vec<_>>();
-            let shared = groups.into_iter().filter(|group| group.token != stream.token);
-            for span in shared.map(|group| group.span.clone()).collect::<HashSet<_>>() {
-                let caller = Caller {
-                    token: stream.token.clone(),
-                    ..Caller::proxy(RECHECK_INTERVAL)
-                };
-                if let Err(status) = self.check(&span.key, &span.range_end, &caller).await {
-                    return Status::with(Code::Unavailable, status.to_string());
-                }
-            }
-        }
+        self.serve_requests(&stream, requests, &caller).await
     }
 
     async fn serve_requests(
@@ -221,6 +189,7 @@ impl Watches {
             key: Bytes::copy_from_slice(&request.key),
             range_end: Bytes::copy_from_slice(&request.range_end),
             requires_leader: stream.requires_leader,
+            token: stream.token.clone(),
         };
         let may_add = stream.watchers.borrow().len() < STREAM_WATCHERS_MAX;
         let bytes = WATCHER_BYTES + span.key.len() + span.range_end.len();
@@ -230,9 +199,7 @@ impl Watches {
             .try_reserve(Purpose::Watchers, bytes)
             .ok()
             .filter(|_| may_add);
-        let group = memory
-            .as_ref()
-            .and_then(|_| self.group_for(&span, &stream.token, next));
+        let group = memory.as_ref().and_then(|_| self.group_for(&span, next));
         let Some((memory, group)) = memory.zip(group) else {
             return self.refuse(stream, &REQUEST_TOO_MANY_REQUESTS.message);
         };
@@ -308,22 +275,17 @@ impl Watches {
 
     /// Finds a group that can serve a watcher from revision `next` on, or starts a new group. Returns `None` if there
     /// is no memory for a new group.
-    fn group_for(self: &Rc<Self>, span: &Span, token: &Option<String>, next: Revision) -> Option<Rc<Group>> {
+    fn group_for(self: &Rc<Self>, span: &Span, next: Revision) -> Option<Rc<Group>> {
         let groups = self.groups.borrow();
         let fitting = groups.get(span).into_iter().flatten();
         let fitting = fitting.filter(|group| group.covers(next));
         let found = fitting.max_by_key(|group| group.next()).cloned();
         drop(groups);
-        found.or_else(|| self.begin_group(span, token, next))
+        found.or_else(|| self.begin_group(span, next))
     }
 
-    fn begin_group(
-        self: &Rc<Self>,
-        span: &Span,
-        token: &Option<String>,
-        next: Revision,
-    ) -> Option<Rc<Group>> {
-        let group = Group::new(span.clone(), token.clone(), next, &self.memory, &self.metrics)?;
+    fn begin_group(self: &Rc<Self>, span: &Span, next: Revision) -> Option<Rc<Group>> {
+        let group = Group::new(span.clone(), next, &self.memory, &self.metrics)?;
         let mut groups = self.groups.borrow_mut();
         groups.entry(span.clone()).or_default().push(group.clone());
         spawn_local(self.clone().run(group.clone()));
@@ -398,7 +360,7 @@ impl Watches {
             ..WatchCreateRequest::default()
         };
         let caller = Caller {
-            token: group.token.clone(),
+            token: group.span.token.clone(),
             requires_leader: group.span.requires_leader,
             ..Caller::default()
         };
@@ -500,8 +462,10 @@ impl Watches {
     /// Moves slow watchers into a new group that starts at revision `next`. If there is no memory for the group, their
     /// streams are closed, as in etcd, and the clients reconnect and resume after their last event.
     fn separate(self: &Rc<Self>, span: &Span, watchers: Vec<Rc<Watcher>>, next: Revision) {
-        let Some(first) = watchers.first() else { return };
-        let group = self.begin_group(span, &first.stream.token, next);
+        if watchers.is_empty() {
+            return;
+        }
+        let group = self.begin_group(span, next);
         for watcher in watchers {
             match &group {
                 Some(group) => group.join(watcher),
@@ -538,15 +502,15 @@ impl Watches {
     /// Handles the member's cancellation of a group's watch.
     ///
     /// After a compaction, only watchers that need compacted revisions are canceled. For any other cancellation, we
-    /// assume that the auth token which opened the watch is no longer accepted. Clients with that token are
-    /// disconnected, so that they reconnect with a fresh one. In both cases, the remaining watchers carry on.
+    /// assume that the auth token which opened the watch is no longer accepted. Its clients are disconnected, so that
+    /// they reconnect with a fresh one.
     fn canceled(self: &Rc<Self>, group: &Rc<Group>, response: &WatchResponse) {
         let (canceled, others): (Vec<_>, Vec<_>) =
             group
                 .take_all()
                 .into_iter()
                 .partition(|watcher| match response.compact_revision {
-                    0 => watcher.stream.token == group.token,
+                    0 => true,
                     compacted => watcher.next().max(group.next()) < Revision(compacted),
                 });
         for watcher in canceled {

@@ -69,11 +69,12 @@ fn span() -> Span {
         key: "k".into(),
         range_end: Bytes::new(),
         requires_leader: false,
+        token: None,
     }
 }
 
 fn group(next: i64) -> Rc<Group> {
-    Group::new(span(), None, Revision(next), &Budget::default(), &Rc::default()).unwrap()
+    Group::new(span(), Revision(next), &Budget::default(), &Rc::default()).unwrap()
 }
 
 fn put(group: &Group, revision: i64, value_len: usize) -> Vec<Rc<Watcher>> {
@@ -106,7 +107,7 @@ fn a_late_watcher_receives_each_event_once() {
 #[test]
 fn a_client_pays_for_its_share_of_an_event_until_it_falls_behind() {
     let memory = Budget::new(32 << 20);
-    let group = Group::new(span(), None, Revision(1), &memory, &Rc::default()).unwrap();
+    let group = Group::new(span(), Revision(1), &memory, &Rc::default()).unwrap();
     let join = |number| {
         let connection = memory.child();
         connection.log_in();
@@ -283,7 +284,7 @@ fn watch_ids_are_chosen_by_the_client_or_counted() {
 #[test]
 fn all_watchers_of_a_group_share_an_event() {
     let metrics = Rc::<Metrics>::default();
-    let group = Group::new(span(), None, Revision(1), &Budget::default(), &metrics).unwrap();
+    let group = Group::new(span(), Revision(1), &Budget::default(), &metrics).unwrap();
     let mut clients: Vec<TestClient> = (0..10_000).map(|number| TestClient::new(number, 1)).collect();
     clients
         .iter()
@@ -315,7 +316,7 @@ fn all_watchers_of_a_group_share_an_event() {
 #[test]
 fn past_events_of_all_groups_share_a_limit() {
     let memory = Budget::new(1 << 20);
-    let groups = [(); 2].map(|()| Group::new(span(), None, Revision(1), &memory, &Rc::default()).unwrap());
+    let groups = [(); 2].map(|()| Group::new(span(), Revision(1), &memory, &Rc::default()).unwrap());
     groups.iter().for_each(|group| drop(put(group, 2, 1)));
     let rest = memory.reserve(
         Purpose::Events,
@@ -531,6 +532,8 @@ fn an_expired_token_ends_only_the_watches_of_its_clients() {
         let (mut watch, _) = watched(&mut member).await;
         assert_eq!(watch.token.as_deref(), Some("old"));
         let mut valid = Client::watch(&proxy, &mut member, &[("token", "new")], 0).await;
+        let (mut other, _) = watched(&mut member).await;
+        assert_eq!(other.token.as_deref(), Some("new"));
         let reason = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";
         watch.respond(&WatchResponse {
             created: true,
@@ -541,29 +544,8 @@ fn an_expired_token_ends_only_the_watches_of_its_clients() {
         // `Unavailable` makes the client reconnect and fetch a new token.
         let ended = expired.next().await.unwrap_err();
         assert_eq!((ended.code, &*ended.message), (Code::Unavailable, reason));
-        let (mut watch, start) = watched(&mut member).await;
-        assert_eq!((watch.token.as_deref(), start), (Some("new"), 6));
-        send_event(&mut watch, 6);
+        send_event(&mut other, 6);
         assert_eq!(valid.event().await, 6);
-    });
-}
-
-#[test]
-fn a_watcher_with_another_token_than_its_group_is_checked_again() {
-    run(async {
-        let mut member = FakeMember::start(1000).await;
-        let proxy = TestProxy::start(&member, "").await;
-        let mut first = Client::watch(&proxy, &mut member, &[("token", "first")], 0).await;
-        let (mut watch, _) = watched(&mut member).await;
-        let mut deleted = Client::watch(&proxy, &mut member, &[("token", "deleted")], 0).await;
-        let check = member.call(Method::Range).await;
-        assert_eq!(check.token.as_deref(), Some("deleted"));
-        // The stream must end even if the permission check only failed because of overload. Otherwise, a user who has
-        // lost access could provoke an overload in order to keep watching.
-        check.end(Err(api::error::REQUEST_TOO_MANY_REQUESTS));
-        assert_eq!(deleted.next().await.unwrap_err().code, Code::Unavailable);
-        send_event(&mut watch, 6);
-        assert_eq!(first.event().await, 6);
     });
 }
 

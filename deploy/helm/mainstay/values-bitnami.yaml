@@ -20,8 +20,8 @@ tls:
     enabled: false
 
 settings:
-  # Bitnami's chart doesn't compact, and your applications may rely on that.
-  auto-compaction-retention: null
+  # Bitnami's chart doesn't compact, and your applications may rely on that. Helm 3 would forget a null here.
+  auto-compaction-retention: "0"
   # With the same signing key, the clients' tokens stay valid on every member.
   auth-token: jwt,priv-key=/etc/mainstay/token/jwt-token.pem,sign-method=RS256,ttl=10m
 extraVolumes:

@@ -110,12 +110,12 @@ fn prepare_members(matches: &ArgMatches) -> Result<(), String> {
             .split_inclusive('\n'),
     );
     let Some(list) = list.filter(|_| members.len() > hook.replicas) else {
-        return hook.wait(&mut || Ok(()));
+        return hook.wait(members.len(), &mut || Ok(()));
     };
     let mut is_shortened = false;
-    let waited = hook.wait(&mut || match std::mem::replace(&mut is_shortened, true) {
-        false => list.update(&json!({"members": members[..hook.replicas].concat()})),
-        true => Ok(()),
+    let waited = hook.wait(members.len(), &mut || {
+        is_shortened = true;
+        list.update(&json!({"members": members[..hook.replicas].concat()}))
     });
     if let (Err(error), true) = (&waited, is_shortened) {
         let not_restored = |cause| format!("{error} The list of members is still the shorter one: {cause}");

@@ -157,6 +157,21 @@
     {{- if ne (regexMatch "\"ETCD_(CERT_FILE|AUTO_TLS)\"" (toJson $container.env)) $tls.client.enabled }}
       {{- fail (printf "Set tls.client.enabled=%t, as in Bitnami's release, so that its clients keep working." (not $tls.client.enabled)) }}
     {{- end }}
+    {{- $flags := printf "%s %s" (toJson $settings) (toJson $.Values.extraEnv) }}
+    {{- range $container.env }}
+      {{- $demandsCertificates := or (eq .name "ETCD_TRUSTED_CA_FILE") (and (eq .name "ETCD_CLIENT_CERT_AUTH") (eq (toString .value) "true")) }}
+      {{- if and $demandsCertificates $tls.client.enabled (not $tls.client.requireCertificates) }}
+        {{- fail "Set tls.client.requireCertificates=true, because Bitnami's release only admits clients that have a certificate." }}
+      {{- end }}
+      {{- if and (eq .name "ETCD_QUOTA_BACKEND_BYTES") (not (regexMatch "(?i)quota.backend.bytes" $flags)) }}
+        {{- fail (printf "Set settings.quota-backend-bytes=%s, as in Bitnami's release, or the data may not fit." (.value | default "BYTES")) }}
+      {{- end }}
+    {{- end }}
+    {{- with lookup "v1" "Service" $.Release.Namespace $name }}
+      {{- if ne .spec.type $.Values.service.type }}
+        {{- fail (printf "Set service.type=%s, as in Bitnami's release, so that its clients keep their address." .spec.type) }}
+      {{- end }}
+    {{- end }}
     {{- if ne (contains "\"ETCD_ROOT_PASSWORD" (toJson $container.env)) $.Values.auth.enabled }}
       {{- fail (printf "Set auth.enabled=%t, as in Bitnami's release, so that its clients keep working." (not $.Values.auth.enabled)) }}
     {{- end }}

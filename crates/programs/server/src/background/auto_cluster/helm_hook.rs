@@ -22,6 +22,9 @@ const PODS_MAX: usize = 9;
 /// How long we wait. It is less than Helm's default timeout, so that Helm shows our explanation.
 const WAIT_MAX: Duration = Duration::from_secs(240);
 const PAUSE: Duration = Duration::from_secs(1);
+/// An earlier rollout may be about to stop its next pod, which it does once the last one has passed its readiness probe. This
+/// outlasts the chart's initial delay and period for that probe.
+const STEADY_FOR: Duration = Duration::from_secs(20);
 
 const OVERRIDE: &str = "If the upgrade or rollback is itself the fix and doesn't change the number of replicas, you can \
     skip this check by adding --no-hooks to the helm command.";
@@ -56,26 +59,46 @@ struct Pod {
 }
 
 impl HelmHook {
-    /// Waits until the change is safe, and prints what it is waiting for. `shrink` asks surplus members to leave.
-    /// It is called after each look at the pods, unless they have formed separate clusters.
+    /// Waits until the change is safe, and prints what it is waiting for. `listed` is the length of the current member
+    /// list. If that is too long, `shrink` is called to shorten it, as soon as that is safe.
     ///
     /// # Errors
-    /// After four minutes, or if `shrink` fails.
-    pub fn wait(&self, shrink: &mut dyn FnMut() -> Result<(), String>) -> Result<(), String> {
+    /// After four minutes, if the peer certificate doesn't fit, or if `shrink` fails.
+    pub fn wait(
+        &self,
+        mut listed: usize,
+        shrink: &mut dyn FnMut() -> Result<(), String>,
+    ) -> Result<(), String> {
+        self.check_certificate()?;
         let say = |text: &str| drop(writeln!(std::io::stdout(), "{text}"));
         let start = Instant::now();
         let mut last = String::new();
         let list: List = (0..self.replicas)
             .map(|at| (self.name(at), self.url(at)))
             .collect();
+        let mut safe_since = None;
         loop {
             let pods = self.survey();
-            if pods.as_ref().is_ok_and(|pods| split(pods).is_none()) {
-                shrink()?;
-            }
-            let Some(reason) = pods.map_or_else(Some, |pods| obstacle(&list, &pods)) else {
-                break;
+            let refusal = match &pods {
+                Err(reason) => Some(reason.clone()),
+                Ok(pods) if listed > self.replicas => risk_of_shorter_list(pods, listed, self.replicas),
+                Ok(_) => None,
             };
+            if refusal.is_none() && listed > self.replicas {
+                shrink()?;
+                listed = self.replicas;
+            }
+            let pods = pods.unwrap_or_default();
+            let Some(reason) = refusal.or_else(|| obstacle(&list, &pods)) else {
+                let has_quorum_to_lose = pods.iter().filter_map(Pod::running).count() > 1;
+                if !has_quorum_to_lose || safe_since.get_or_insert_with(Instant::now).elapsed() >= STEADY_FOR
+                {
+                    break;
+                }
+                thread::sleep(PAUSE);
+                continue;
+            };
+            safe_since = None;
             if start.elapsed() > WAIT_MAX {
                 return Err(format!(
                     "gave up, because {reason}. Fix the problem and repeat the command. {OVERRIDE}"
@@ -89,6 +112,32 @@ impl HelmHook {
         }
         say("The StatefulSet can be changed safely.");
         Ok(())
+    }
+
+    /// The old members would accept a certificate with wrong names from a new pod, so the rollout would go on until none
+    /// of them was left.
+    fn check_certificate(&self) -> Result<(), String> {
+        use tls::rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
+        use tls::rustls::{client::verify_server_name, server::ParsedCertificate};
+        // A file that is missing or unreadable makes the questions fail.
+        let file = self.tls_dir.as_ref().map(|dir| format!("{dir}/tls.crt"));
+        let Some(der) = file.and_then(|file| CertificateDer::from_pem_file(file).ok()) else {
+            return Ok(());
+        };
+        let is_valid_for = |host: &str| {
+            let parsed = ParsedCertificate::try_from(&der)
+                .ok()
+                .zip(ServerName::try_from(host).ok());
+            parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
+        };
+        let mut hosts = (0..self.replicas).map(|at| format!("{}.{}", self.name(at), self.domain));
+        match hosts.find(|host| !is_valid_for(host)) {
+            Some(host) => Err(format!(
+                "the peer certificate isn't valid for {host}. Add the name *.{} to it",
+                self.domain
+            )),
+            None => Ok(()),
+        }
     }
 
     fn name(&self, at: usize) -> String {
@@ -195,6 +244,23 @@ impl Pod {
     }
 }
 
+/// Why the list can't yet be cut from `listed` to `replicas` members. If those are empty, they would form a new cluster.
+fn risk_of_shorter_list(pods: &[Pod], listed: usize, replicas: usize) -> Option<String> {
+    let is_empty = |pod: &Pod| pod.report().is_some() && pod.running().is_none();
+    let keeps_data = pods.iter().take(replicas).any(|pod| pod.running().is_some());
+    split(pods).or_else(|| {
+        let holder = pods
+            .iter()
+            .take(listed)
+            .skip(replicas)
+            .find(|pod| !keeps_data && !is_empty(pod))?;
+        Some(format!(
+            "{} may have the data, and none of the remaining members is running",
+            holder.name
+        ))
+    })
+}
+
 /// Why the StatefulSet can't safely be changed to run the members in `list`, which are the first of `pods`.
 fn obstacle(list: &List, pods: &[Pod]) -> Option<String> {
     if let Some(reason) = split(pods) {
@@ -237,6 +303,10 @@ fn obstacle(list: &List, pods: &[Pod]) -> Option<String> {
         return Some(format!(
             "{name} would be stopped, but none of the remaining members is running"
         ));
+    }
+    // A lone pod is down during its restart in any case, and the change may be a rollback that repairs it.
+    if staying.len() == 1 && leaving.iter().all(|pod| pod.answer == Lookup::Absent) {
+        return None;
     }
     // This is a first installation, a cluster without data, or a migration from etcd, unless we have missed something.
     pods.iter()
@@ -380,6 +450,25 @@ mod tests {
     }
 
     #[test]
+    fn the_list_is_only_shortened_if_the_data_stays_on_it() {
+        for (letters, is_safe) in [
+            ("VVV", true),
+            ("EEE", true),
+            ("Enn", false),
+            ("Edd", false),
+            ("EVV", false),
+            ("---", false),
+            ("vvs", false),
+        ] {
+            assert_eq!(
+                risk_of_shorter_list(&pods(letters, 1), 3, 1).is_none(),
+                is_safe,
+                "{letters}"
+            );
+        }
+    }
+
+    #[test]
     fn a_change_waits_until_it_cannot_cost_the_quorum() {
         for (letters, replicas, expected) in [
             // Growing doesn't wait for the new list.
@@ -417,6 +506,7 @@ mod tests {
             ("vvf", 3, "separate clusters"),
             // What is known to be harmless passes: a repair, a migration and a first installation.
             ("nno", 3, ""),
+            ("d--", 1, ""),
             ("eee", 3, ""),
             ("xxx", 3, ""),
             ("---", 3, ""),

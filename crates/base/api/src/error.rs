@@ -426,6 +426,11 @@ pub const NOT_CAUGHT_UP: Status = Status::new(
     "mainstay: no leader has brought this member up to date since it started, so its users and roles may be outdated. \
      Use another member, or restart it with --serve-before-ready to read its data anyway",
 );
+/// Ends a watch stream from before `auth enable`. The code makes clients log in, and resume their watches.
+pub const AUTH_JUST_ENABLED: Status = Status::new(
+    Code::Unavailable,
+    "mainstay: authentication has been enabled. Log in, and watch again",
+);
 /// The request needs a damaged page. The code makes clients send a read to another member.
 pub const DAMAGED: Status = Status::new(
     Code::Unavailable,

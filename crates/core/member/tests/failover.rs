@@ -599,5 +599,8 @@ fn a_leader_that_is_cut_off_only_sends_the_holders_of_short_leases_away() {
     trio.pass(Duration::from_millis(500));
     let asked = [5, 60].map(|lease| trio.ask_renewal(leader, lease));
     trio.until("it steps down", |trio| trio.leader_of(leader).is_none());
-    assert_eq!(asked.map(|id| trio.renewal(leader, id).is_some()), [true, false]);
+    assert_eq!(
+        asked.map(|id| trio.renewal(leader, id) == Some(Err(error::LEADER_CHANGED.message.into()))),
+        [true, false]
+    );
 }

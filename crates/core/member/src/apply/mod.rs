@@ -442,7 +442,9 @@ impl ApplyStage {
             self.shared.note_void_entry(committed.index);
         }
         for effect in applied.effects {
-            self.take_effect(committed.index, effect, router);
+            if !matches!(effect, Effect::TokenGranted { .. }) || self.is_login_recent(&committed) {
+                self.take_effect(committed.index, effect, router);
+            }
         }
         if applied.op == Some(OpKind::Alarm)
             && let Some(report) = state_machine::report_in(&committed.data)
@@ -489,6 +491,14 @@ impl ApplyStage {
         for held in self.replies.release(ended) {
             self.reply(held.id, held.result, router);
         }
+    }
+
+    /// A login from before this process started only counts if its token can't have expired since.
+    fn is_login_recent(&self, entry: &state_machine::Committed) -> bool {
+        let stamp = state_machine::author::Proposal::of(entry).stamp;
+        let age_ms = stamp.map(|stamp| self.shared.unix_ms(self.now).abs_diff(stamp.unix_ms));
+        self.readiness.has_caught_up
+            || age_ms.is_some_and(|age| u128::from(age) < self.shared.tokens.ttl.as_millis())
     }
 
     fn take_effect(&mut self, index: LogIndex, effect: Effect, router: &dyn Router) {
@@ -539,8 +549,6 @@ impl ApplyStage {
                 let was_enabled = std::mem::replace(&mut self.replica.auth_enabled, is_enabled);
                 self.log_auth_change(was_enabled, router);
             }
-            // Ignore logins replayed from before this process started, because their tokens may have expired long ago.
-            Effect::TokenGranted { .. } if !self.readiness.has_caught_up => {}
             Effect::TokenGranted { user, token } => self.shared.tokens.grant(user, token, self.now),
             Effect::TokensRevoked { user } => self.shared.tokens.revoke(user.as_ref()),
             Effect::LeaseGranted { id, ttl } => {

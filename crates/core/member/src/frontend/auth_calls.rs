@@ -111,6 +111,8 @@ pub(super) enum PasswordRequest {
 /// A login in progress: the user name that the client gave, and the stored hash that its password is checked against.
 #[derive(Clone, Debug)]
 pub(super) struct LoginAttempt {
+    /// The budget of the connection, which stops counting as anonymous once the password is right.
+    memory: budget::Budget,
     name: String,
     hash: Bytes,
     source: Source,
@@ -152,14 +154,14 @@ impl Frontend {
             Method::Authenticate => {
                 let request: pb::AuthenticateRequest = decode(raw)?;
                 if context.only_checks_password {
-                    let (attempt, secret) = self.attempt(request, context.client)?;
+                    let (attempt, secret) = self.attempt(request, context.client, context.memory.clone())?;
                     let source = attempt.source.clone();
                     let what = WaitFor::PasswordRequest(Box::new(PasswordRequest::OnlyCheck(attempt)));
                     let id = self.wait(token, what, self.consensus_deadline(context));
                     self.queue_password(&source, id, secret);
                     return Ok(Outcome::Pending);
                 }
-                let read = Read::Authenticate(Box::new(request), context.client);
+                let read = Read::Authenticate(Box::new(request), context.client, context.memory.clone());
                 Ok(self.read_linearizable(token, read, context))
             }
             Method::UserAdd => {
@@ -212,8 +214,9 @@ impl Frontend {
         id: u64,
         request: pb::AuthenticateRequest,
         client: Option<IpAddr>,
+        memory: budget::Budget,
     ) -> Result<(), Status> {
-        let (attempt, secret) = self.attempt(request, client)?;
+        let (attempt, secret) = self.attempt(request, client, memory)?;
         let source = attempt.source.clone();
         if let Some(waiting) = self.waiting.get_mut(&id) {
             waiting.what = WaitFor::PasswordRequest(Box::new(PasswordRequest::Check(attempt)));
@@ -226,6 +229,7 @@ impl Frontend {
         &self,
         request: pb::AuthenticateRequest,
         client: Option<IpAddr>,
+        memory: budget::Budget,
     ) -> Result<(LoginAttempt, Secret), Status> {
         let view = self.views.peek();
         let auth = auth_of(&view)?;
@@ -247,6 +251,7 @@ impl Frontend {
             name: request.name,
             hash: hash.clone().unwrap_or_default(),
             source: Source::new(client, user),
+            memory,
         };
         // Truncate the password to bound memory use, because it stays in the queue even after its call has ended.
         let password = request.password.chars().take(PASSWORD_CHARS_MAX).collect();
@@ -296,6 +301,7 @@ impl Frontend {
             }
             (PasswordRequest::Check(attempt), SecretResult::Checked(Some(simple_token))) => {
                 self.shared.password_sources.succeeded(&attempt.source);
+                attempt.memory.log_in();
                 let request = pb::InternalAuthenticateRequest {
                     name: attempt.name.clone(),
                     simple_token,

@@ -66,9 +66,9 @@ pub(super) enum Read {
     RangeStream,
     /// A request from another member, which asks whether a downgrade is under way.
     DowngradeForPeer,
-    /// A login and the client's address. It waits like a read, so that the password is checked against up-to-date
-    /// users.
-    Authenticate(Box<AuthenticateRequest>, Option<IpAddr>),
+    /// A login, with the client's address and its connection's budget. It waits like a read, so that the password is checked
+    /// against up-to-date users.
+    Authenticate(Box<AuthenticateRequest>, Option<IpAddr>, budget::Budget),
 }
 
 impl Read {
@@ -437,10 +437,12 @@ impl Frontend {
             Read::Alarms(kind) => Served::Done(Ok(self.alarms(kind, view.revision))),
             Read::Downgrade(request) => self.downgrade_now(id, &request, &view),
             Read::DowngradeForPeer => Served::Done(Ok(self.is_downgrading())),
-            Read::Authenticate(request, client) => match self.check_password(id, *request, client) {
-                Ok(()) => Served::Later,
-                Err(status) => Served::Done(Err(status)),
-            },
+            Read::Authenticate(request, client, memory) => {
+                match self.check_password(id, *request, client, memory) {
+                    Ok(()) => Served::Later,
+                    Err(status) => Served::Done(Err(status)),
+                }
+            }
             Read::RangeStream => {
                 self.forget(id);
                 self.range_stream_may_read(token);

@@ -523,7 +523,8 @@ impl Frontend {
             return view;
         };
         let checked_at = (auth.is_enabled(), auth.revision());
-        if std::mem::replace(&mut self.checked_at, checked_at) == checked_at || !auth.is_enabled() {
+        let before = std::mem::replace(&mut self.checked_at, checked_at);
+        if before == checked_at || !auth.is_enabled() {
             return view;
         }
         for token in self.streams_where(|stream| matches!(stream.kind, Kind::Watch)) {
@@ -536,6 +537,11 @@ impl Frontend {
                 Ok(Identity::Known(caller)) if !caller.user.is_empty() => caller,
                 _ => known,
             };
+            // Even a client with a password had no token until now. It only fetches one for a new stream.
+            if caller.user.is_empty() && !before.0 {
+                self.end_stream(token, Err(error::AUTH_JUST_ENABLED));
+                continue;
+            }
             let revision = match caller.user.is_empty() {
                 true => 0,
                 false => auth.revision(),

@@ -20,16 +20,19 @@ const ATTEMPT_TIMEOUTS: u64 = 3;
 /// writes meanwhile, so we wait no longer than an election after a crash would take.
 const FULL_TIMEOUTS: u64 = 1;
 
-/// A leader with a full disk waits this many election timeouts before it tries to hand over to the same member again.
-/// It also avoids the previous leader for this long, because that member's disk may be full too. If every member's disk
-/// is full, this is therefore how often leadership moves.
+/// A leader with a bad disk waits this many election timeouts before it tries to hand over to the same member again.
+/// It also avoids the previous leader for this long, because that member's disk may be no better. If every member's disk
+/// is bad, this is therefore how often leadership moves.
 const RETRY_TIMEOUTS: u64 = 100;
+/// The same for a full disk. Such a leader refuses all writes, so elections cost little, and waiting costs much.
+const FULL_RETRY_TIMEOUTS: u64 = 5;
 
 /// Decides when a leader whose data file has no space transfers leadership. It does not know how full the disks of the
 /// other members are, so it tries one after the other. Time is counted in ticks.
 #[derive(Debug)]
 pub(super) struct DiskFullTransfer {
     election_ticks: u64,
+    retry_timeouts: u64,
     now: u64,
     /// When the disk became full. `None` unless this member leads.
     full_since: Option<u64>,
@@ -47,6 +50,7 @@ impl DiskFullTransfer {
     pub(super) fn new(election_ticks: u64) -> DiskFullTransfer {
         DiskFullTransfer {
             election_ticks,
+            retry_timeouts: RETRY_TIMEOUTS,
             now: 0,
             full_since: None,
             previous_leader: None,
@@ -60,7 +64,7 @@ impl DiskFullTransfer {
     /// leader, and `full` says whether its data file is unwritable.
     fn tick(&mut self, leader: Option<MemberId>, leads: bool, full: bool) {
         self.now += 1;
-        let later = self.now + RETRY_TIMEOUTS * self.election_ticks;
+        let later = self.now + self.retry_timeouts * self.election_ticks;
         if !leads {
             self.full_since = None;
             self.previous_leader = leader.or(self.previous_leader);
@@ -78,6 +82,15 @@ impl DiskFullTransfer {
         self.full_since = full.then(|| self.full_since.unwrap_or(self.now));
     }
 
+    /// Sets the pause between attempts, and shortens the pauses that have already begun.
+    fn set_retry_timeouts(&mut self, timeouts: u64) {
+        self.retry_timeouts = timeouts;
+        let latest = self.now + timeouts * self.election_ticks;
+        for until in self.not_before.values_mut().chain([&mut self.next_attempt]) {
+            *until = latest.min(*until);
+        }
+    }
+
     /// Whether to transfer leadership now.
     fn is_due(&self) -> bool {
         let timeout = FULL_TIMEOUTS * self.election_ticks;
@@ -91,7 +104,7 @@ impl DiskFullTransfer {
     /// Records the start of a transfer to member `id`.
     fn begin(&mut self, id: MemberId) {
         self.not_before.retain(|_, until| *until > self.now);
-        let later = self.now + RETRY_TIMEOUTS * self.election_ticks;
+        let later = self.now + self.retry_timeouts * self.election_ticks;
         self.not_before.insert(id, later);
         self.is_attempting = true;
         self.next_attempt = self.now + ATTEMPT_TIMEOUTS * self.election_ticks;
@@ -187,6 +200,12 @@ impl RaftStage {
         let is_stalled = self.shared.raft_status.data_file_is_stalled()
             && self.inflight_writes.stalled_ticks() <= self.election_ticks;
         let is_unwritable = self.file_full || is_stalled || is_in_doubt;
+        let timeouts = if self.file_full {
+            FULL_RETRY_TIMEOUTS
+        } else {
+            RETRY_TIMEOUTS
+        };
+        self.disk_full_transfer.set_retry_timeouts(timeouts);
         self.disk_full_transfer.tick(leader, self.leads(), is_unwritable);
         if self.stop_state != StopState::Running
             || self.is_transferring()

@@ -1,7 +1,7 @@
 //! The simple auth tokens that this member accepts.
 //!
 //! Tokens are granted through the raft log but kept only in memory, so a member knows just those granted since it
-//! started. Each member tracks expiry by itself, and every use of a token extends its life there.
+//! started, or shortly before. Each member tracks expiry by itself, and every use of a token extends its life there.
 //!
 //! etcd: `server/auth/simple_token.go`.
 
@@ -20,7 +20,7 @@ const SWEEP_MIN: usize = 1024;
 /// The granted tokens. The apply stage writes them, and all front threads read them.
 #[derive(Debug)]
 pub struct Tokens {
-    ttl: Duration,
+    pub(crate) ttl: Duration,
     granted: RwLock<Granted>,
 }
 

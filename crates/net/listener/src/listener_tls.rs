@@ -25,7 +25,7 @@ pub struct ListenerTls {
 }
 
 /// The protocols offered to HTTP and gRPC clients.
-const ALPN: [&str; 2] = ["h2", "http/1.1"];
+const ALPN: [&str; 3] = ["h2", tls::OWN_HTTP1, "http/1.1"];
 
 /// Loads a listener's TLS files. If reloading them fails later on, the error is written to `log`.
 pub fn server_side(info: &Info, log: &Log) -> Result<Arc<ServerSide>, String> {

@@ -134,6 +134,14 @@ impl Socket {
         }
     }
 
+    /// Whether the client may be a proxy that shows its certificate on behalf of strangers. With etcd, that is safe as long as
+    /// it only speaks HTTP/1, because gRPC can't pass through it. Browsers choose HTTP/2.
+    pub fn may_be_http1_proxy(&self) -> bool {
+        let Socket::Tls(tls) = self else { return false };
+        let (_, session) = tls.stream.stream.get_ref();
+        session.peer_certificates().is_some() && matches!(session.alpn_protocol(), None | Some(b"http/1.1"))
+    }
+
     /// Reads until the first bytes show the client's protocol.
     pub async fn detect_protocol(&mut self) -> io::Result<Protocol> {
         self.peek_until(protocol_of).await?

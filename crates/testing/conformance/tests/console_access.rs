@@ -83,7 +83,7 @@ fn other_websites_and_hosts_are_refused() {
         ("GET", "/console", "", 302),
         ("GET", "/console/api/events", "{}", 403),
         ("OPTIONS", "/console/api/events", "{}", 403),
-        ("POST", "/v3/../console/api/events", "{", 400),
+        ("POST", "/v3/../console/api/events", "{", 307),
         ("POST", "/console/api/events", &*"[".repeat(60_000), 400),
         ("POST", "/console/api/events", &*" ".repeat(65_537), 413),
         ("POST", "/console/api/editing", r#"{"on":true}"#, 403),

@@ -157,6 +157,7 @@ impl Log {
             Line::begin(out, times, clock(), "Start")
                 .id("cluster", owner.cluster_id.0)
                 .id("member", owner.member_id.0)
+                .number("after_index", index.0)
                 .end()
         });
         state.status.is_behind = owner.dir.join(BEHIND_FILE).exists();

@@ -163,7 +163,7 @@ impl Proxy {
         let path = has_cookie
             .then(|| head.uri.path().strip_prefix(&self.prefix))
             .flatten();
-        // Forward only console paths. That excludes paths with `..`, because the member would resolve them, and the
+        // Forward only console paths. That excludes paths with `..`, because version 1.2 would resolve them, and the
         // browser could then reach its other HTTP endpoints.
         let Some(path) = path.filter(|path| ::console::is_console(path) && !path.contains("..")) else {
             return Err(Error::new(

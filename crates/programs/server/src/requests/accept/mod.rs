@@ -4,6 +4,7 @@
 //! and deals them out round-robin (`thread`). A connection stays on the thread that receives it, which does the TLS
 //! handshake, detects the HTTP version, and hands over to `grpc` for HTTP/2 or to `http` for HTTP/1.1.
 
+mod door;
 pub mod listen;
 mod thread;
 pub mod tls_configs;

@@ -17,6 +17,7 @@ use rafthttp::{HttpRequest, Responder};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::{LocalSet, spawn_local};
 
+use super::door::Door;
 use crate::driver::{Event, Mailbox};
 use crate::requests::front_thread::{Common, Front, call};
 use crate::requests::grpc::{self, ConnectionPolicy};
@@ -88,13 +89,14 @@ pub fn start(
 
 async fn run(front: Rc<Front>, mut queue: UnboundedReceiver<FrontCommand>, events: Sender<Event>) {
     spawn_local(front.clone().run_rounds());
+    let door = Door::start(front.common.shared.clone());
     let mut acceptors = Vec::new();
     while let Some(command) = queue.recv().await {
         match command {
             command if front.is_stopping() && !command.is_part_of_stop() => {}
             FrontCommand::Serve(incoming, kind, listener_tls) => {
                 if let Ok(plain) = incoming.register() {
-                    spawn_local(serve(front.clone(), plain, kind, listener_tls));
+                    spawn_local(serve(front.clone(), door.clone(), plain, kind, listener_tls));
                 }
             }
             FrontCommand::Accept(listeners, all) => {
@@ -149,7 +151,13 @@ async fn accept(front: Rc<Front>, listener: Listener, all: Arc<Vec<CommandSender
 
 /// Serves a connection until it ends or is evicted. No connection is refused for lack of memory, because it might
 /// carry a health check or a login.
-async fn serve(front: Rc<Front>, plain: Plain, kind: ListenerKind, listener_tls: Option<Arc<ListenerTls>>) {
+async fn serve(
+    front: Rc<Front>,
+    door: Rc<Door>,
+    plain: Plain,
+    kind: ListenerKind,
+    listener_tls: Option<Arc<ListenerTls>>,
+) {
     let _connection = front.open_connection();
     let memory = front.common.shared.memory.child();
     let tls_bytes = listener_tls.as_ref().map_or(0, |_| TLS_BYTES);
@@ -158,12 +166,13 @@ async fn serve(front: Rc<Front>, plain: Plain, kind: ListenerKind, listener_tls:
     tokio::select! {
         biased;
         () = memory.evicted() => front.log_eviction(remote),
-        () = serve_socket(&front, plain, kind, listener_tls, memory.clone()) => {}
+        () = serve_socket(&front, &door, plain, kind, listener_tls, memory.clone()) => {}
     }
 }
 
 async fn serve_socket(
     front: &Rc<Front>,
+    door: &Door,
     plain: Plain,
     kind: ListenerKind,
     listener_tls: Option<Arc<ListenerTls>>,
@@ -188,11 +197,14 @@ async fn serve_socket(
     let requires_certificate = front.common.config.client_tls.client_cert_auth;
     let common_name = socket.common_name().filter(|_| requires_certificate);
     // With the JSON gateway off, a `--listen-client-http-urls` listener gives no access to keys. The console would
-    // provide such access, so it must be off on that listener too.
-    let serves_keys = kind != ListenerKind::ClientHttp || front.common.config.enable_grpc_gateway;
+    // provide such access, so it must be off on that listener too, and likewise behind an HTTP/1 proxy.
+    let is_certificate_own = !socket.may_be_http1_proxy();
+    let serves_keys =
+        (kind != ListenerKind::ClientHttp && is_certificate_own) || front.common.config.enable_grpc_gateway;
     let routes = HttpRoutes::Client {
         tls,
         common_name: common_name.clone().filter(|name| !name.is_empty()),
+        is_certificate_own,
         has_console: serves_keys && front.common.config.console.mode != config::ConsoleMode::Off,
         client: remote.map(|remote| remote.ip()),
     };
@@ -211,28 +223,15 @@ async fn serve_socket(
         bearer: Bearer::new(common_name),
     };
     let protocol = tokio::select! {
-        protocol = tokio::time::timeout(DETECT_PROTOCOL_MAX, greet(&front.common.shared, &mut socket)) => protocol,
+        protocol = tokio::time::timeout(DETECT_PROTOCOL_MAX, door.greet(&mut socket)) => protocol,
         () = front.stopped() => return,
     };
     match (protocol, policy.http.clone()) {
-        (Ok(Ok(Protocol::Http2)), _) => grpc::serve(front.clone(), socket, policy, memory).await,
+        (Ok(Ok(Protocol::Http2)), _) => {
+            door.until_shut(grpc::serve(front.clone(), socket, policy, memory))
+                .await
+        }
         (Ok(Ok(Protocol::Http1)), Some(routes)) => http::serve(front.clone(), socket, routes, memory).await,
         _ => {}
     }
-}
-
-/// Finds out the client's protocol. Until the member has caught up, gRPC libraries are then left waiting for the handshake,
-/// as they are by etcd. That makes them use another member, or hold their calls, where an error would fail them.
-async fn greet(shared: &member::Shared, socket: &mut listener::Socket) -> std::io::Result<Protocol> {
-    const LOOK_EVERY: std::time::Duration = std::time::Duration::from_millis(50);
-    let protocol = socket.detect_protocol().await?;
-    // A halted journal is the same on all members, and never ends by itself.
-    let is_catching_up =
-        || shared.journal.is_none() && shared.withholds_data() == Some(api::error::NOT_CAUGHT_UP);
-    while protocol == Protocol::Http2 && is_catching_up() {
-        if let Ok(request) = tokio::time::timeout(LOOK_EVERY, socket.wait_for_request()).await {
-            return request.map(|()| protocol);
-        }
-    }
-    Ok(protocol)
 }

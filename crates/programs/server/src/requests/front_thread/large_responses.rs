@@ -19,6 +19,9 @@ use super::{Common, Front};
 const MOVE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a response may keep an old view once its revision has been compacted.
 const COMPACTED_MAX: Duration = Duration::from_secs(60);
+/// It has to let go sooner if this percentage of the quota is occupied, and readers hold the second one.
+const CROWDED_PERCENT: u64 = 90;
+const HELD_PERCENT: u64 = 5;
 /// Responses of at least this size are decoded on a pool thread. Smaller ones take only a few milliseconds.
 const LARGE_BYTES_MIN: usize = 32 << 20;
 
@@ -47,7 +50,9 @@ impl Front {
             let now = self.now();
             if response.move_to(self.common.views.load()) {
                 moved_at = now;
-            } else if now - moved_at > COMPACTED_MAX {
+            } else if now - moved_at > COMPACTED_MAX
+                || (now - moved_at > MOVE_INTERVAL && self.do_readers_fill_quota())
+            {
                 let text = "canceled a response that its client reads too slowly; its revision is compacted";
                 let bytes = response.total_bytes() as u64;
                 self.common.log.warn(text).num("total-bytes", bytes).emit();
@@ -81,6 +86,17 @@ impl Front {
         // waiting to start.
         self.mailbox.notify();
         is_complete
+    }
+
+    fn do_readers_fill_quota(&self) -> bool {
+        let view = self.common.views.load();
+        let quota = state_machine::Quota::from_config(self.common.config.quota_backend_bytes).bytes_max();
+        quota
+            .zip(view.db.size_occupied())
+            .is_some_and(|(quota, occupied)| {
+                let held = occupied.saturating_sub(view.db.size_in_use());
+                occupied >= quota / 100 * CROWDED_PERCENT && held >= quota / 100 * HELD_PERCENT
+            })
     }
 
     /// Runs `work` on a thread for large reads. Returns `None` if the member stops first.

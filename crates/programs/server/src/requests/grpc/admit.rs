@@ -169,6 +169,7 @@ mod tests {
         let policy = |grpc, http: bool, tls| ConnectionPolicy {
             grpc,
             http: http.then_some(HttpRoutes::Client {
+                is_certificate_own: true,
                 tls,
                 common_name: None,
                 has_console: false,

@@ -140,7 +140,7 @@ fn context(headers: &HeaderMap, now: api::clock::Instant) -> Result<frontend::Co
     // Limit the token to the length that gRPC allows. HTTP/1.1 permits far longer headers, and a stream checks its
     // token for every request.
     let token = header("grpc-metadata-token");
-    let authorization = header("authorization");
+    let authorization = header("authorization").or(header("grpc-metadata-authorization"));
     if token
         .or(authorization)
         .is_some_and(|token| token.len() > listener::connection::HEADERS_MAX as usize)

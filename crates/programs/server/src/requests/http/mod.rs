@@ -69,6 +69,8 @@ pub enum HttpRoutes {
         /// ignores it.
         common_name: Option<Arc<str>>,
         has_console: bool,
+        /// Whether the console may use the certificate. See [`listener::Socket::may_be_http1_proxy`].
+        is_certificate_own: bool,
         /// The client's address; `None` on a unix socket.
         client: Option<IpAddr>,
     },
@@ -162,13 +164,19 @@ where
 
 /// Responds to a request.
 pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: HttpRoutes) -> Response<Body> {
-    clean_path(request.uri_mut());
+    if let Some(location) = clean_location(request.uri()) {
+        let mut response = Response::new(Body::empty());
+        *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
+        response.headers_mut().insert(http::header::LOCATION, location);
+        return response;
+    }
     let memory = SharedConnection::of(request.extensions()).memory;
     let response = match routes {
         // Console requests bypass `guarded`, because the console does its own, stricter checks and must not send the
         // CORS headers that `guarded` adds.
         HttpRoutes::Client {
             has_console: true,
+            is_certificate_own,
             tls,
             common_name,
             client,
@@ -176,7 +184,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
             let connection = ::console::Connection {
                 tls,
                 address: client,
-                common_name,
+                common_name: common_name.filter(|_| is_certificate_own),
                 memory: memory.clone(),
                 login: None,
             };
@@ -331,11 +339,11 @@ pub fn is_known(path: &str) -> bool {
     whole || is_gateway(path) || matches!(first, "livez" | "readyz" | "debug" | "console")
 }
 
-/// Normalizes the path, for example from `/v3//kv/range` to `/v3/kv/range`. Some clients produce such paths by
-/// appending to a URL that ends in a slash. etcd answers them with a redirect instead.
-fn clean_path(uri: &mut Uri) {
-    if !uri.path().contains("//") && !uri.path().contains("/.") {
-        return;
+/// Where to redirect a request for a path such as `/v3//kv/range`, as etcd does. We mustn't just serve that page, because a
+/// proxy that only lets some paths through may have read the path differently.
+fn clean_location(uri: &Uri) -> Option<HeaderValue> {
+    if !uri.path().contains("//") && !uri.path().split('/').any(|segment| matches!(segment, "." | "..")) {
+        return None;
     }
     let mut segments = Vec::new();
     for segment in uri.path().split('/') {
@@ -345,15 +353,12 @@ fn clean_path(uri: &mut Uri) {
             segment => segments.push(segment),
         }
     }
-    let mut path = format!("/{}", segments.join("/"));
+    // Browsers take a leading `/\` for the start of another host's name.
+    let mut path = format!("/{}", segments.join("/").replace('\\', "%5C"));
     if let Some(query) = uri.query() {
         path.push_str(&format!("?{query}"));
     }
-    let mut parts = uri.clone().into_parts();
-    parts.path_and_query = path.parse().ok();
-    if let Ok(cleaned) = Uri::from_parts(parts) {
-        *uri = cleaned;
-    }
+    HeaderValue::from_str(&path).ok()
 }
 
 async fn route(front: Rc<Front>, request: Request<Inbound>) -> Response<Body> {
@@ -497,13 +502,17 @@ mod tests {
             ("/v3//kv/range?a=//", "/v3/kv/range?a=//"),
             ("//", "/"),
             ("/a/.././../version", "/version"),
-            ("http://x:1//health", "http://x:1/health"),
+            ("http://x:1//health", "/health"),
+            ("//\\other", "/%5Cother"),
             ("/v3/", "/v3/"),
             ("*", "*"),
         ] {
-            let mut found: Uri = uri.parse().unwrap();
-            clean_path(&mut found);
-            assert_eq!(found, cleaned, "{uri}");
+            let found = clean_location(&uri.parse().unwrap());
+            assert_eq!(
+                found,
+                (uri != cleaned).then(|| HeaderValue::from_static(cleaned)),
+                "{uri}"
+            );
         }
     }
 }

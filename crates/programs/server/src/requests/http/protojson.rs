@@ -30,6 +30,25 @@ fn descriptor(route: Route) -> MethodDescriptor {
     found.expect("a test looks up every route of the gateway")
 }
 
+/// Removes the line breaks that `base64` puts into long keys and values, since Go ignores them. Returns `None` if there are none.
+fn unwrap_base64(json: &[u8]) -> Option<Vec<u8>> {
+    fn unwrap(field: &str, value: &mut serde_json::Value) {
+        use serde_json::Value::{Array, Object, String};
+        match value {
+            String(text) if matches!(field, "key" | "value" | "range_end" | "rangeEnd") => {
+                text.retain(|it| !matches!(it, '\r' | '\n'));
+            }
+            Array(items) => items.iter_mut().for_each(|item| unwrap(field, item)),
+            Object(fields) => fields.iter_mut().for_each(|(field, value)| unwrap(field, value)),
+            _ => {}
+        }
+    }
+    let text = str::from_utf8(json).ok().filter(|text| text.contains("\\n"))?;
+    let mut request = serde_json::from_str(text).ok()?;
+    unwrap("", &mut request);
+    serde_json::to_vec(&request).ok()
+}
+
 /// Parses the requests of a body, which may arrive in pieces.
 pub struct Requests {
     descriptor: MessageDescriptor,
@@ -76,7 +95,8 @@ impl Requests {
         };
         self.scan = Scan::default();
         let json = self.buffer.split_to(end);
-        let mut parser = serde_json::Deserializer::from_slice(&json);
+        let unwrapped = unwrap_base64(&json);
+        let mut parser = serde_json::Deserializer::from_slice(unwrapped.as_deref().unwrap_or(&json));
         let options = DeserializeOptions::new().deny_unknown_fields(false);
         let name = self.descriptor.name();
         DynamicMessage::deserialize_with_options(self.descriptor.clone(), &mut parser, &options)
@@ -242,7 +262,7 @@ mod tests {
                 assert_eq!(parsed, std::slice::from_ref(&request), "{body}");
             }
         }
-        for base64 in ["YQ==", "YQ"] {
+        for base64 in ["YQ==", "YQ", "Y\\nQ==\\n"] {
             let parsed = requests(Method::Range, &format!("{{\"key\":\"{base64}\"}}"), 9).unwrap();
             let parsed = pb::RangeRequest::decode(parsed[0].clone()).unwrap();
             assert_eq!(parsed.key, "a", "{base64}");

@@ -23,7 +23,7 @@ use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
 use super::body::{Body, Inbound};
 use super::metered::{MessageEnd, Metered};
-use super::{ClientAddress, SharedConnection, gateway, text_response};
+use super::{ClientAddress, ClientName, SharedConnection, gateway, text_response};
 use crate::requests::front_thread::Front;
 
 /// The size of each connection's read buffer. Most messages are watch requests of about 100 bytes.
@@ -108,6 +108,9 @@ fn inner_request(upgrade: &Request<Inbound>, messages: mpsc::Receiver<Bytes>) ->
     request
         .extensions_mut()
         .insert(SharedConnection::of(upgrade.extensions()));
+    if let Some(name) = upgrade.extensions().get::<ClientName>() {
+        request.extensions_mut().insert(name.clone());
+    }
     *request.method_mut() = Method::POST;
     let protocols = headers.get(SEC_WEBSOCKET_PROTOCOL);
     let token = protocols.and_then(|protocols| protocols.to_str().ok()?.strip_prefix("Bearer,"));

@@ -1,0 +1,85 @@
+//! Keeps gRPC libraries away from a member that is only running so that it can explain itself.
+//!
+//! etcd doesn't listen until it has caught up, and exits when its disk is full. Its clients rely on that: they avoid a member
+//! that they can't connect to, but go on using one that answers with errors. So in those states we don't complete the HTTP/2
+//! handshake until the client speaks, which our own commands and browsers do.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::error::NOT_CAUGHT_UP;
+use listener::{Protocol, Socket};
+use member::Shared;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use types::MemberId;
+
+/// How often a waiting client's connection checks whether it may come in.
+const KNOCK_EVERY: Duration = Duration::from_millis(50);
+/// How often we look at the disk's state.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Admits the HTTP/2 clients of one front thread.
+pub(super) struct Door {
+    shared: Arc<Shared>,
+    /// Whether we have sent our clients away because of a full disk.
+    is_shut: Cell<bool>,
+    has_shut: Notify,
+}
+
+impl Door {
+    pub(super) fn start(shared: Arc<Shared>) -> Rc<Door> {
+        let door = Rc::new(Door {
+            shared,
+            is_shut: Cell::new(false),
+            has_shut: Notify::new(),
+        });
+        tokio::task::spawn_local(door.clone().follow_disk());
+        door
+    }
+
+    /// A member that still leads has found nobody better, so its clients stay for their reads and for the explanation.
+    async fn follow_disk(self: Rc<Self>) {
+        let status = &self.shared.raft_status;
+        let mut was_full_follower = false;
+        loop {
+            sleep(LOOK_EVERY).await;
+            let follows = ![MemberId::NONE, self.shared.member_id].contains(&status.leader());
+            let is_full_follower = follows && status.a_disk_is_full();
+            let must_shut = was_full_follower && is_full_follower;
+            if !self.is_shut.replace(must_shut) && must_shut {
+                self.has_shut.notify_waiters();
+            }
+            was_full_follower = is_full_follower;
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        // The member of a journal only gets here if that is halted, which no other member and no waiting would cure.
+        let is_catching_up =
+            self.shared.journal.is_none() && self.shared.withholds_data() == Some(NOT_CAUGHT_UP);
+        !is_catching_up && !self.is_shut.get()
+    }
+
+    /// Returns the client's protocol, once it may be served.
+    pub(super) async fn greet(&self, socket: &mut Socket) -> std::io::Result<Protocol> {
+        let protocol = socket.detect_protocol().await?;
+        while protocol == Protocol::Http2 && !self.is_open() {
+            if let Ok(request) = timeout(KNOCK_EVERY, socket.wait_for_request()).await {
+                return request.map(|()| protocol);
+            }
+        }
+        Ok(protocol)
+    }
+
+    /// Serves a connection until it ends, or until we send our clients away.
+    pub(super) async fn until_shut(&self, serving: impl Future<Output = ()>) {
+        tokio::select! {
+            biased;
+            () = serving => {}
+            () = self.has_shut.notified() => {}
+        }
+    }
+}

@@ -205,6 +205,13 @@ impl Guard {
         }
     }
 
+    /// The index before our last committed entry with data, or the highest index if we know of no such entry.
+    pub(crate) fn before_witness(&self) -> LogIndex {
+        self.witness
+            .as_ref()
+            .map_or(LogIndex::MAX, |entry| entry.index - 1)
+    }
+
     /// Sends the pending acknowledgements. Call it after raft's own output has gone to the WAL stage.
     pub(crate) fn send_acknowledgements(&mut self, router: &dyn Router) {
         if !self.acknowledgements.is_empty() {

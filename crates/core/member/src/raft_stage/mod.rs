@@ -863,7 +863,10 @@ impl RaftStage {
         } else {
             self.catchup_entries
         };
-        let target = applied.saturating_sub(kept);
+        // If we become the leader, the others will ask for our last entry with data, and would otherwise need a snapshot.
+        let target = applied
+            .saturating_sub(kept)
+            .min(self.leader_check.before_witness());
         if target >= first {
             self.raft.compact(target);
         }

@@ -172,6 +172,11 @@
         {{- fail (printf "Set service.type=%s, as in Bitnami's release, so that its clients keep their address." .spec.type) }}
       {{- end }}
     {{- end }}
+    {{- range dig "spec" "ingress" list (lookup "networking.k8s.io/v1" "NetworkPolicy" $.Release.Namespace $name) }}
+      {{- if and .from (contains "2379" (toJson .ports)) $.Values.networkPolicy.enabled (not $.Values.networkPolicy.clients) }}
+        {{- fail "Set networkPolicy.clients, because Bitnami's release doesn't admit every pod either." }}
+      {{- end }}
+    {{- end }}
     {{- if ne (contains "\"ETCD_ROOT_PASSWORD" (toJson $container.env)) $.Values.auth.enabled }}
       {{- fail (printf "Set auth.enabled=%t, as in Bitnami's release, so that its clients keep working." (not $.Values.auth.enabled)) }}
     {{- end }}

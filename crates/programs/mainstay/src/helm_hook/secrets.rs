@@ -69,7 +69,7 @@ impl Wanted {
             None if old.is_some() || !may_create => {
                 return Err(format!(
                     "the Secret {ca_name} with the CA is missing. Restore it. To get a new CA instead, which no client \
-                     trusts, delete the Secret {name} and the release's Jobs, and upgrade the release"
+                     trusts, delete the Secret {name} and the release's Jobs, and upgrade the release with --no-hooks"
                 ));
             }
             None => {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::BoxFuture;
 use crate::config::Config;
-use crate::connect::Client;
+use crate::connect::{Client, REQUIRE_LEADER};
 use crate::dial::{CONNECTION_WINDOW_BYTES, DialError, SMALL_WINDOW_BYTES, WINDOW_BYTES};
 use crate::error::Error;
 use crate::stream::Stream;
@@ -24,6 +24,8 @@ use crate::stream::Stream;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long a call waits while no endpoint can be reached. etcd's client waits until the call's deadline.
 const CONNECTION_PATIENCE: Duration = Duration::from_secs(60);
+/// The same for a call that requires a leader, whose client would rather try elsewhere.
+const LEADER_PATIENCE: Duration = Duration::from_millis(1500);
 /// The maximum number of calls per connection with [`WhenFull::Connect`]. At this number, the calls' flow-control
 /// windows add up to half of the connection's window. Calls whose responses go unread therefore can't use up the
 /// connection's window and block other calls.
@@ -102,7 +104,7 @@ impl Pool {
     /// Opens a call at the next endpoint. This sends only the headers.
     ///
     /// # Errors
-    /// If no endpoint can be reached within a minute. In that case nothing has been sent.
+    /// If no endpoint can be reached in time. In that case nothing has been sent.
     pub fn stream<'a>(
         &'a self,
         method: &'a str,
@@ -113,7 +115,11 @@ impl Pool {
 
     async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
         let first = self.calls.fetch_add(1, Ordering::Relaxed);
-        let until = Instant::now() + CONNECTION_PATIENCE;
+        let patience = match metadata.contains(&REQUIRE_LEADER) {
+            true => LEADER_PATIENCE,
+            false => CONNECTION_PATIENCE,
+        };
+        let until = Instant::now() + patience;
         loop {
             let dialed = self.dialed.notified();
             let endpoints = lock(&self.endpoints).clone();

@@ -153,8 +153,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "keep simple tokens after the installation of a snapshot",
         "crates/core/member/src/apply/snapshot_install.rs",
-        "        self.shared.tokens.revoke(None);\n",
+        "            self.shared.tokens.revoke(Some(user));\n",
         "",
-        "member/tests simple_tokens",
+        "member/tests the_tokens_of_changed_users",
     ),
 ];

@@ -128,7 +128,7 @@ fn if_all_disks_are_full_the_first_with_space_is_soon_found() {
 }
 
 /// A leader with a full disk tries to transfer its leadership, but the `TimeoutNow` messages that would start the
-/// election are lost. It should try each follower once, and carry on as leader when it has space again.
+/// election are lost. It should keep trying, with pauses, and carry on as leader when it has space again.
 #[test]
 fn a_failed_transfer_does_no_harm() {
     let mut trio = start();
@@ -136,15 +136,16 @@ fn a_failed_transfer_does_no_harm() {
     fill(&mut trio, &[leader]);
     trio.lost = Some(raft::MessageKind::TimeoutNow);
     trio.pass(ELECTION * 50);
-    assert_eq!(trio.logged(leader, TRANSFERS), 2);
+    assert_eq!(trio.logged(leader, TRANSFERS), 50 / 3);
     assert_eq!(trio.leader(), leader);
     trio.disks[leader].set_space(None);
     trio.pass(ELECTION * 2);
     assert_eq!(write(&mut trio, leader), Ok(()));
+    let attempts = transfers(&trio);
     trio.lost = None;
     trio.pass(ELECTION * 200);
     assert_eq!(trio.leader(), leader);
-    assert_eq!(transfers(&trio).iter().sum::<usize>(), 2);
+    assert_eq!(transfers(&trio), attempts);
 }
 
 #[test]

@@ -622,7 +622,7 @@ fn a_restarted_member_accepts_no_clients_while_it_may_catch_up() {
     );
 }
 
-/// Replaying a login entry after a restart must not make its token valid again. The member can't tell how old the login
+/// Replaying a login without a timestamp must not make its token valid again. The member can't tell how old the login
 /// is, and the token may already have expired on all other members.
 #[test]
 fn simple_tokens_from_before_a_restart_are_not_granted() {

@@ -477,7 +477,7 @@ fn an_http2_connection_serves_json_and_grpc() {
         status == 504 && late.contains("context deadline exceeded"),
         "{late}"
     );
-    assert_eq!(client.plain(post("/metrics/../v3/kv/range"), "{}", 9).0, 307);
+    assert_eq!(client.plain(post("/v3//kv/range"), "{}", 9).0, 307);
     let (status, range) = client.plain(post("/v3/kv/range"), r#"{"key":"Zm9v"}"#, 9);
     assert!(status == 200 && range.contains("YmFy"), "{range}");
     assert_eq!(client.get("foo").as_deref(), Some("bar"));

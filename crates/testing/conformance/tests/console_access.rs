@@ -83,7 +83,7 @@ fn other_websites_and_hosts_are_refused() {
         ("GET", "/console", "", 302),
         ("GET", "/console/api/events", "{}", 403),
         ("OPTIONS", "/console/api/events", "{}", 403),
-        ("POST", "/v3/../console/api/events", "{", 307),
+        ("POST", "/console/api/events", "{", 400),
         ("POST", "/console/api/events", &*"[".repeat(60_000), 400),
         ("POST", "/console/api/events", &*" ".repeat(65_537), 413),
         ("POST", "/console/api/editing", r#"{"on":true}"#, 403),
@@ -100,6 +100,12 @@ fn other_websites_and_hosts_are_refused() {
             "{reply:?}"
         );
     }
+    // nginx takes this for a path below /metrics.
+    assert_eq!(
+        tab.send("POST", "/metrics/a%2fb%2fc/../../v3/kv/range", "{}")
+            .status,
+        307
+    );
     let page = tab.send("GET", "/console/", "");
     let cached = with(&tab, "If-None-Match", page.header("etag").expect("a tag"));
     assert_eq!(cached.send("GET", "/console/", "").status, 304);

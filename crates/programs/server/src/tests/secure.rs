@@ -304,5 +304,14 @@ fn cve_2018_16886_a_certificate_names_no_user_of_the_gateway() {
         response.starts_with("HTTP/1.1 400") && response.contains(refused),
         "{response}"
     );
+
+    // Nor does the console take that name, since this could be a proxy's certificate.
+    let socket = TcpStream::connect(&running.client).unwrap();
+    let mut stream = rustls::StreamOwned::new(self::connection(&side), socket);
+    let request = "POST /console/api/keys HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\nx-mainstay-console: 1\r\n\
+                   content-type: application/json\r\ncontent-length: 2\r\n\r\n{}";
+    stream.write_all(request.as_bytes()).unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
+    assert!(response.starts_with("HTTP/1.1 401"), "{response}");
     running.server.stop(TIMEOUT).unwrap();
 }

@@ -891,8 +891,11 @@ fn watchers_are_cancelled_when_their_user_loses_the_permission() {
 
     users.enable();
     rig.set_auth(&users);
-    assert_eq!(summary(&rig.responses(1)), [(0, NO_NAME, 0)]);
     rig.put("a", "1");
+    assert_eq!(
+        rig.receive::<api::etcdserverpb::WatchResponse>(1),
+        (vec![], Some(Err(error::AUTH_JUST_ENABLED)))
+    );
     assert_eq!(summary(&rig.responses(2)), [(0, "", 1)]);
 
     rig.put("a", "2");

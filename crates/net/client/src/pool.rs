@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use api::error::{Code, Status};
+use api::method::Method;
 use mutex::lock;
 use tls::ClientSide;
 use tokio::time::Instant;
@@ -24,8 +25,8 @@ use crate::stream::Stream;
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long a call waits while no endpoint can be reached. etcd's client waits until the call's deadline.
 const CONNECTION_PATIENCE: Duration = Duration::from_secs(60);
-/// The same for a call that requires a leader, whose client would rather try elsewhere.
-const LEADER_PATIENCE: Duration = Duration::from_millis(1500);
+/// The same for a call that requires a leader or asks for the status, whose client would rather try elsewhere.
+const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 /// The maximum number of calls per connection with [`WhenFull::Connect`]. At this number, the calls' flow-control
 /// windows add up to half of the connection's window. Calls whose responses go unread therefore can't use up the
 /// connection's window and block other calls.
@@ -115,11 +116,8 @@ impl Pool {
 
     async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
         let first = self.calls.fetch_add(1, Ordering::Relaxed);
-        let patience = match metadata.contains(&REQUIRE_LEADER) {
-            true => LEADER_PATIENCE,
-            false => CONNECTION_PATIENCE,
-        };
-        let until = Instant::now() + patience;
+        let is_probe = metadata.contains(&REQUIRE_LEADER) || method == Method::Status.path();
+        let began = Instant::now();
         loop {
             let dialed = self.dialed.notified();
             let endpoints = lock(&self.endpoints).clone();
@@ -134,7 +132,12 @@ impl Pool {
                 }
                 self.connect_in_background(endpoint);
             }
-            if Instant::now() >= until {
+            let patience = match is_probe && endpoints.iter().all(|endpoint| endpoint.last_error().is_some())
+            {
+                true => PROBE_PATIENCE,
+                false => CONNECTION_PATIENCE,
+            };
+            if began.elapsed() >= patience {
                 let last = endpoints.iter().find_map(|endpoint| endpoint.last_error());
                 let last = last.as_deref().unwrap_or("none has answered");
                 let text = format!("no endpoint can be reached, the last error is: {last}");

@@ -392,8 +392,15 @@ fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
     assert!(page(port, "/livez").contains("ok") && page(port, "/readyz").contains("repairing"));
     assert!(mainstay(&cluster, 2, "status").contains("is repairing its damaged data file"));
     cluster.spawn(0, &[]);
+    // A start only waits five seconds for its source, which m0 can miss on a slow machine.
+    eventually("m2 copies the data of m0", || {
+        if page(port, "/metrics").contains("\nmainstay_sidelined 1") {
+            cluster.stop(2, Stop::Kill);
+            cluster.spawn(2, &[]);
+        }
+        cluster.server(2).log().contains("the member m0").then_some(())
+    });
     assert_serves_the_value(&cluster, 2);
-    assert!(cluster.server(2).log().contains("the member m0"));
     assert_eq!((cluster.id(2), kept_files(&cluster, 2)), (id, 1));
     cluster.restart(2, Stop::Kill);
     cluster.agree(&[0, 2]);

@@ -94,11 +94,7 @@ impl ApplyStage {
         match result {
             Ok(_) => {
                 self.readiness.has_caught_up = true;
-                let patience = match self.awaits_room() {
-                    true => STUCK_AFTER,
-                    false => VERSIONS_PATIENCE,
-                };
-                self.readiness.ready_by = Some(self.now + patience);
+                self.readiness.ready_by = Some(self.now + VERSIONS_PATIENCE);
                 let attributes = format!(
                     "{{Name:{} ClientURLs:[{}]}}",
                     self.config.name,
@@ -142,11 +138,6 @@ impl ApplyStage {
         }
     }
 
-    /// Whether we would refuse writes only because we haven't finished a compaction that we have caught up with.
-    fn awaits_room(&mut self) -> bool {
-        self.is_compaction_unfinished() && self.used_percent() >= 99
-    }
-
     /// Starts accepting clients when the member is ready. A cluster's first leader waits until the cluster and storage
     /// versions are set, so that even the earliest client sees them.
     pub(super) fn check_readiness(&mut self) {
@@ -184,7 +175,7 @@ impl ApplyStage {
         let versions_follow = self.is_leader()
             && self.config.line >= ReleaseLine::V3_6
             && self.replica.storage_version.is_none();
-        if !(versions_follow || self.awaits_room()) || until <= self.now {
+        if !versions_follow || until <= self.now {
             self.readiness.ready_by = None;
             self.shared.set_ready();
         }

@@ -22,6 +22,7 @@ const BATCH_KEYS: usize = 100;
 const BATCH_BYTES: usize = 1 << 20;
 /// What a version of a key takes in the data file, besides the key and the value.
 const ROW_OVERHEAD_BYTES: usize = 50;
+const PAGE_BYTES: usize = 4096;
 /// The share of the quota at which the quota guard compacts.
 const FULL_PERCENT: i64 = 95;
 
@@ -105,8 +106,12 @@ impl Plan {
             .steps
             .iter()
             .map(|step| step.wanted.key.len() + step.wanted.value.len() + ROW_OVERHEAD_BYTES);
-        // Pages are rarely full.
-        let cost = sizes.sum::<usize>() as i64 * 3 / 2;
+        // Small rows fill nine tenths of a page, and large ones take whole pages.
+        let stored = sizes.map(|bytes| match PAGE_BYTES * 9 / 10 / bytes {
+            0 => bytes.next_multiple_of(PAGE_BYTES),
+            rows_per_page => PAGE_BYTES.div_ceil(rows_per_page),
+        });
+        let cost = stored.sum::<usize>() as i64;
         let percent = store.db_size_quota / 100;
         percent > 0 && cost > percent && store.db_size_in_use.saturating_add(cost) > FULL_PERCENT * percent
     }

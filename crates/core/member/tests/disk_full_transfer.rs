@@ -122,6 +122,7 @@ fn if_all_disks_are_full_the_first_with_space_is_soon_found() {
     let free = others(reader)[0];
     trio.disks[free].set_space(None);
     trio.pass(ELECTION * 15);
+    assert!((0..3).all(|at| trio.leader_of(at) == Some(free)));
     assert_eq!(write(&mut trio, free), Ok(()));
     trio.pass(ELECTION * 200);
     assert_eq!(trio.leader(), free);

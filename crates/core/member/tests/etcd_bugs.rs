@@ -299,13 +299,12 @@ fn a_snapshot_from_the_leader_only_ends_the_tokens_of_changed_users() {
     trio.call(leader, add("replaced", "bmV3"));
     (0..40).for_each(|_| trio.call(leader, put("key", "")));
     trio.paused.remove(&behind);
+    let valid_at = |now| users.map(|user| shared.tokens.use_token(user, now).is_some());
+    assert_eq!(valid_at(trio.now), [true; 3]);
     trio.until("the snapshot is installed", |trio| {
         trio.logged(behind, "applied snapshot") > 0
     });
-    assert_eq!(
-        users.map(|user| shared.tokens.use_token(user, trio.now).is_some()),
-        [true, false, false]
-    );
+    assert_eq!(valid_at(trio.now), [true, false, false]);
 }
 
 /// A new leader revokes a lease while the old leader is paused. When the old leader resumes, it must not tell a client

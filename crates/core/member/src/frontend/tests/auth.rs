@@ -1121,6 +1121,7 @@ fn a_member_that_has_not_caught_up_reveals_only_its_status() {
     let refusal = rig.shared.withholds_data().unwrap();
     assert_eq!(read(&mut rig, Context::default(), "a", ""), Err(refusal.clone()));
     for method in [Method::Txn, Method::Compact] {
+        assert_eq!(rig.call(1, method, &()), Outcome::Done(Err(error::NO_CONNECTION)));
         rig.shared
             .raft_status
             .set_leader(types::Term(2), types::MemberId::NONE);

@@ -8,7 +8,7 @@ use member::Config;
 use types::Revision;
 
 use crate::driver::requests::put;
-use crate::driver::trio::Trio;
+use crate::driver::trio::{Trio, others};
 use crate::driver::{Driver, hash};
 
 const SURVIVOR: usize = 2;
@@ -145,6 +145,25 @@ fn a_restart_right_after_a_snapshot_transfers_no_data_file() {
             assert_eq!(trio.logged(at, "sending merged snapshot"), 0, "round {round}");
         }
     }
+}
+
+#[test]
+fn a_follower_that_awaits_a_snapshot_confirms_the_reads_of_a_new_leader() {
+    let mut trio = Trio::start(|config| (config.snapshot_count, config.snapshot_catchup_entries) = (5, 5));
+    write(&mut trio, "old", 1);
+    let laggard = (trio.leader() + 1) % 3;
+    trio.paused.insert(laggard);
+    write(&mut trio, "new", 30);
+    others(laggard).into_iter().for_each(|at| trio.restart(at));
+    write(&mut trio, "newer", 1);
+    let leader = trio.leader();
+    trio.pass(Duration::from_secs(10));
+    trio.lost = Some(raft::MessageKind::Snapshot);
+    trio.paused = [3 - leader - laggard].into();
+    let asked = trio.ask_read(leader);
+    trio.pass(Duration::from_secs(1));
+    assert!(trio.read_index(leader, asked).is_some());
+    assert_eq!(trio.members[laggard].member.views.peek().revision, Revision(2));
 }
 
 /// Replaces the files of member `at` with files like those of a backup that was restored under the same cluster token.

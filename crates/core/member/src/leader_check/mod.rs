@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
-use bytes::Bytes;
 use disk::Disk;
 use doubts::Doubt;
 use gocompat::log::{Level, LogLine};
@@ -255,7 +254,7 @@ impl Guard {
     }
 
     /// Decides whether raft may see a message from another member. If a heartbeat comes from a leader whose history we
-    /// are still checking, we clear its commit index, announcement and read context before letting it through.
+    /// are still checking, we clear its commit index and announcement before letting it through.
     pub(crate) fn examine(
         &mut self,
         message: &mut Message,
@@ -462,10 +461,8 @@ impl Guard {
             MessageKind::Heartbeat if message.commit >= witness => {
                 trial.standing = Standing::Trusted { floor: witness }
             }
-            MessageKind::Heartbeat => {
-                (message.commit, message.index, message.context) =
-                    (LogIndex::ZERO, LogIndex::ZERO, Bytes::new())
-            }
+            // Our answer confirms its reads, but a leader only serves those once a quorum has accepted an entry from it.
+            MessageKind::Heartbeat => (message.commit, message.index) = (LogIndex::ZERO, LogIndex::ZERO),
             // The snapshot's data file has already been compared with our store. That comparison proves nothing if the
             // snapshot is older than the witness (our last committed entry with data), so drop such a snapshot.
             MessageKind::Snapshot if message.snapshot.as_ref().is_none_or(|it| it.index < witness) => {

@@ -158,6 +158,7 @@ impl Trio {
                     queues.to_raft(ToRaft::Unreachable { id });
                 }
             },
+            ToPeer::Snapshot(transfer) if self.lost == Some(transfer.message.kind) => {}
             ToPeer::Snapshot(transfer) => {
                 let id = transfer.message.to;
                 let arrived = reaches(self.place(id)).is_some_and(|to| self.ship(to, *transfer));

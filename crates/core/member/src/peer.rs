@@ -44,9 +44,7 @@ pub fn accept_snapshot(
         .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
     let checked = check_v2_store(received, message).and_then(|()| {
         // Outvoted data is no evidence against the leader. We will set it aside.
-        let is_outvoted = recorded_doubts(disk, config)?
-            .iter()
-            .any(|doubt| matches!(doubt, doubts::Doubt::Outvoted(_)));
+        let is_outvoted = recorded_doubts(disk, config)?.contains(&doubts::Doubt::Outvoted(message.to));
         look_at(disk, received, index, (!is_outvoted).then_some(own))
     });
     let result = checked.and_then(|()| {

@@ -166,6 +166,11 @@ impl Machine {
         }
     }
 
+    /// Replaces [`Options::quota`]. It only decides responses and [`Effect::RaiseNoSpace`], and never what is stored.
+    pub fn set_quota(&mut self, quota: Quota) {
+        self.options.quota = quota;
+    }
+
     /// Makes the effects of all applied entries visible to readers.
     pub fn publish(&mut self) -> Published {
         if self.shared_changed {

@@ -17,6 +17,9 @@ pub struct Quota {
 }
 
 impl Quota {
+    /// Lets every request fit.
+    pub const UNLIMITED: Quota = Quota { bytes_max: None };
+
     /// Converts the configured number: 0 stands for the default, and a negative number switches the quota off.
     pub fn from_config(bytes: i64) -> Quota {
         let bytes_max = match bytes {

@@ -1,4 +1,4 @@
-//! Disarms alarms automatically once their cause is gone, which in etcd is left to the operator.
+//! Decides when a full data file warrants an alarm, and disarms alarms once their cause is gone, which etcd leaves to the operator.
 //!
 //! The member proposes the same log entry as `etcdctl alarm disarm`, so etcd members in a mixed cluster apply the
 //! removal in the same way.
@@ -35,8 +35,6 @@ pub(super) struct AlarmChecks {
     space_since: Option<Instant>,
     /// Alarms that came with a restored snapshot. They describe the old cluster, even if the member IDs are the same.
     inherited: Vec<AlarmMember>,
-    /// Whether replies may be waiting for a NOSPACE alarm that we have decided not to raise.
-    pub(super) is_waived: bool,
 }
 
 impl AlarmChecks {
@@ -47,7 +45,6 @@ impl AlarmChecks {
         AlarmChecks {
             check_at: None,
             space_since: None,
-            is_waived: false,
             inherited: raised(machine).filter(|_| is_restored).collect(),
         }
     }
@@ -69,6 +66,21 @@ fn raised(machine: &Machine) -> impl Iterator<Item = AlarmMember> + '_ {
 }
 
 impl ApplyStage {
+    /// An alarm stops the whole cluster, so we only raise one while our file holds the cluster's current data and no more.
+    pub(super) fn choose_quota(&mut self) {
+        let is_compacting = self.is_compaction_unfinished();
+        let is_current = self.readiness.has_caught_up && !is_compacting && !self.shared.is_outvoted();
+        let counters = &self.shared.counters;
+        counters.is_compacting.set(is_compacting.into());
+        if !self.readiness.has_caught_up || !is_compacting {
+            counters.is_compacting_backlog.set(is_compacting.into());
+        }
+        self.replica.machine.set_quota(match is_current {
+            true => Quota::of_member(self.shared.member_id, self.config.quota_backend_bytes),
+            false => Quota::UNLIMITED,
+        });
+    }
+
     /// Proposes the removal of the alarms whose cause is gone, if a check is due.
     pub(super) fn check_alarms(&mut self, router: &dyn Router) {
         if !self.config.auto_disarm || raised(&self.replica.machine).next().is_none() {

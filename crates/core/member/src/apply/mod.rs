@@ -404,6 +404,7 @@ impl ApplyStage {
         );
         self.next_index += 1;
         let committed = committed(entry);
+        self.choose_quota();
         let replica = &mut self.replica;
         replica
             .window
@@ -524,15 +525,6 @@ impl ApplyStage {
                 );
                 self.commits.want_snapshot();
                 router.to_raft(ToRaft::ClusterVersionLowered);
-            }
-            // A member that catches up applies writes faster than it compacts, and may pass through a time when the store
-            // was full. That mustn't stop the others, and neither must data that they have outvoted.
-            Effect::RaiseNoSpace
-                if !self.readiness.has_caught_up
-                    || self.is_compaction_unfinished()
-                    || self.shared.is_outvoted() =>
-            {
-                self.alarms.is_waived = true
             }
             Effect::RaiseNoSpace => {
                 let member_id = self.shared.member_id;
@@ -734,9 +726,6 @@ impl ApplyStage {
         self.step_comparison(router);
         self.step_scrubbing(router);
         self.check_alarms(router);
-        if std::mem::take(&mut self.alarms.is_waived) {
-            self.release_held(|after| matches!(after, ReplyAfter::NoSpaceAlarm), router);
-        }
         if self.versions.is_due(self.now) {
             if self.is_leader() {
                 self.check_cluster_version(router);

@@ -49,7 +49,7 @@ impl ApplyStage {
     /// Call this before writes are acknowledged, because the front threads only count them until then.
     pub(super) fn check_fullness(&mut self) {
         let is_compacting = self.is_compaction_unfinished();
-        self.shared.counters.is_compacting.set(is_compacting.into());
+        self.choose_quota();
         let written = self.written_bytes();
         let is_due = self.now >= self.quota_guard.check_at || written >= self.quota_guard.check_at_written;
         if self.stopping || !is_due {

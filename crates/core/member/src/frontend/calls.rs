@@ -495,6 +495,7 @@ impl Frontend {
     fn has_space(&self, cost: u64) -> bool {
         let occupied = self.views.peek().db.size_occupied();
         occupied.is_none_or(|size| self.quota.available(size, cost))
+            || self.shared.counters.is_compacting_backlog.get() > 0
     }
 
     /// Proposes a NOSPACE alarm for this member. Called each time a request is refused for lack of space (etcd:

@@ -87,6 +87,8 @@ pub struct StageCounters {
     pub compacted_rows: Counter,
     /// 1 while the data file still has rows that a compaction is deleting.
     pub is_compacting: Counter,
+    /// The same for the compactions that the member has found when it started and caught up, which the others may have finished.
+    pub is_compacting_backlog: Counter,
     /// 1 while most voters have other data. If they run etcd, that doesn't outvote the member.
     pub is_in_minority: Counter,
     /// The compactions that the quota guard has proposed.

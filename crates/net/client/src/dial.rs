@@ -396,9 +396,20 @@ async fn drive(
         false => keepalive.timeout,
     };
     let silent = async {
-        // If the server never answers, the caller's dial timeout ends the connection.
-        let is_broken = speaks_first && pings.ping(Ping::opaque()).await.is_err();
-        if is_broken || keepalive.time.is_zero() {
+        if speaks_first {
+            let limit = match keepalive.time.is_zero() {
+                true => Duration::MAX,
+                false => keepalive.time.max(PING_INTERVAL_MIN).saturating_add(timeout),
+            };
+            // If the connection is broken, it ends by itself, and with a better error.
+            if tokio::time::timeout(limit, pings.ping(Ping::opaque()))
+                .await
+                .is_err()
+            {
+                return;
+            }
+        }
+        if keepalive.time.is_zero() {
             std::future::pending::<()>().await;
         }
         loop {

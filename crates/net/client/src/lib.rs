@@ -37,7 +37,7 @@ pub use connect::{Client, REQUIRE_LEADER};
 pub use dial::{Io, RawConnection, open, set_socket_options};
 pub use dns::names_of;
 pub use error::Error;
-pub use pool::{Pool, WhenFull};
+pub use pool::{Lane, Pool};
 pub use revocable::Revocable;
 pub use security::Security;
 pub use stream::Stream;

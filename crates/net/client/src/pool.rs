@@ -27,18 +27,20 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const CONNECTION_PATIENCE: Duration = Duration::from_secs(60);
 /// The same for a call that requires a leader or asks for the status, whose client would rather try elsewhere.
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
-/// The maximum number of calls per connection with [`WhenFull::Connect`]. At this number, the calls' flow-control
+/// The maximum number of calls per connection, except in [`Lane::Short`]. At this number, the calls' flow-control
 /// windows add up to half of the connection's window. Calls whose responses go unread therefore can't use up the
 /// connection's window and block other calls.
 const LASTING_CALLS_MAX: usize = (CONNECTION_WINDOW_BYTES / SMALL_WINDOW_BYTES / 2) as usize;
 
-/// What a new call does when its connection has reached the server's limit on concurrent streams.
+/// A kind of call. Each has its own connections, so that it can't use up the streams or the flow-control window of another.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum WhenFull {
-    /// Wait for another call to finish.
-    Wait,
-    /// Open another connection. Use this for calls that may never finish, such as watches.
-    Connect,
+pub enum Lane {
+    /// Calls that end soon. At the server's limit on concurrent streams, they wait for each other.
+    Short,
+    /// Calls that may never end, such as watches. At that limit, they get another connection.
+    Lasting,
+    /// Like `Lasting`, but for lease renewals, which mustn't queue behind events.
+    Renewals,
 }
 
 /// Connections to several endpoints. A pool must always be used from the same tokio runtime.
@@ -50,13 +52,12 @@ pub struct Pool {
     calls: AtomicUsize,
     /// Wakes the calls that wait for any connection.
     dialed: Arc<tokio::sync::Notify>,
-    when_full: WhenFull,
 }
 
 struct Endpoint {
     url: String,
-    when_full: WhenFull,
-    connected: Mutex<Option<Arc<Client>>>,
+    /// Indexed by [`Lane`].
+    connected: Mutex<[Option<Arc<Client>>; 3]>,
     /// The time and error of the last failed attempt. The lock is held while connecting, so only one call dials at a
     /// time.
     failed: tokio::sync::Mutex<Option<(Instant, String)>>,
@@ -67,20 +68,15 @@ impl Pool {
     ///
     /// # Errors
     /// If the TLS settings cannot be used.
-    pub fn new(config: Config, when_full: WhenFull) -> Result<Pool, Error> {
+    pub fn new(config: Config) -> Result<Pool, Error> {
         let tls = config.security.for_endpoints(&config.endpoints, "h2")?;
-        let endpoints = config
-            .endpoints
-            .iter()
-            .map(|url| Endpoint::new(url, when_full))
-            .collect();
+        let endpoints = config.endpoints.iter().map(|url| Endpoint::new(url)).collect();
         Ok(Pool {
             config: Arc::new(config),
             tls,
             endpoints: Mutex::new(endpoints),
             calls: AtomicUsize::new(0),
             dialed: Arc::default(),
-            when_full,
         })
     }
 
@@ -97,7 +93,7 @@ impl Pool {
         let known = |url: &String| endpoints.iter().find(|endpoint| endpoint.url == *url).cloned();
         let new = urls
             .iter()
-            .map(|url| known(url).unwrap_or_else(|| Endpoint::new(url, self.when_full)))
+            .map(|url| known(url).unwrap_or_else(|| Endpoint::new(url)))
             .collect();
         *endpoints = new;
     }
@@ -108,13 +104,14 @@ impl Pool {
     /// If no endpoint can be reached in time. In that case nothing has been sent.
     pub fn stream<'a>(
         &'a self,
+        lane: Lane,
         method: &'a str,
         metadata: &'a [(&'a str, &'a str)],
     ) -> BoxFuture<'a, Result<Stream, Status>> {
-        Box::pin(self.open(method, metadata))
+        Box::pin(self.open(lane, method, metadata))
     }
 
-    async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
+    async fn open(&self, lane: Lane, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
         let first = self.calls.fetch_add(1, Ordering::Relaxed);
         let is_probe = metadata.contains(&REQUIRE_LEADER) || method == Method::Status.path();
         let began = Instant::now();
@@ -123,14 +120,14 @@ impl Pool {
             let endpoints = lock(&self.endpoints).clone();
             let count = endpoints.len();
             for endpoint in (0..count).map(|at| &endpoints[first.wrapping_add(at) % count]) {
-                if let Some(client) = endpoint.client() {
+                if let Some(client) = endpoint.client(lane) {
                     match client.stream(method, metadata).await {
                         Ok(stream) => return Ok(stream),
                         Err(status) if status.code != Code::Unavailable => return Err(status),
-                        Err(_) => endpoint.forget(&client),
+                        Err(_) => endpoint.forget(lane, &client),
                     }
                 }
-                self.connect_in_background(endpoint);
+                self.connect_in_background(endpoint, lane);
             }
             let patience = match is_probe && endpoints.iter().all(|endpoint| endpoint.last_error().is_some())
             {
@@ -147,7 +144,7 @@ impl Pool {
         }
     }
 
-    fn connect_in_background(&self, endpoint: &Arc<Endpoint>) {
+    fn connect_in_background(&self, endpoint: &Arc<Endpoint>, lane: Lane) {
         // If `failed` is locked, another call is already connecting to this endpoint.
         if endpoint.failed.try_lock().is_err() {
             return;
@@ -157,7 +154,7 @@ impl Pool {
         let tls = self.tls.clone();
         let dialed = self.dialed.clone();
         tokio::spawn(async move {
-            if endpoint.connect(&config, tls.as_deref()).await {
+            if endpoint.connect(lane, &config, tls.as_deref()).await {
                 dialed.notify_waiters();
             }
         });
@@ -165,20 +162,19 @@ impl Pool {
 }
 
 impl Endpoint {
-    fn new(url: &str, when_full: WhenFull) -> Arc<Endpoint> {
+    fn new(url: &str) -> Arc<Endpoint> {
         Arc::new(Endpoint {
             url: url.to_owned(),
-            when_full,
-            connected: Mutex::new(None),
+            connected: Mutex::default(),
             failed: tokio::sync::Mutex::new(None),
         })
     }
 
-    fn client(&self) -> Option<Arc<Client>> {
+    fn client(&self, lane: Lane) -> Option<Arc<Client>> {
         // Don't return a connection that has no room for more calls, so that the caller opens a new connection. The
         // full connection stays open until its last call ends.
-        let client = lock(&self.connected).clone();
-        client.filter(|client| self.when_full == WhenFull::Wait || !client.is_full(LASTING_CALLS_MAX))
+        let client = lock(&self.connected)[lane as usize].clone();
+        client.filter(|client| lane == Lane::Short || !client.is_full(LASTING_CALLS_MAX))
     }
 
     fn last_error(&self) -> Option<String> {
@@ -187,18 +183,18 @@ impl Endpoint {
     }
 
     /// Connects to the endpoint, unless another task has just tried. Returns whether there is a new connection.
-    async fn connect(&self, config: &Config, tls: Option<&ClientSide>) -> bool {
+    async fn connect(&self, lane: Lane, config: &Config, tls: Option<&ClientSide>) -> bool {
         let mut failed = self.failed.lock().await;
-        if self.client().is_some() || failed.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) {
+        if self.client(lane).is_some() || failed.as_ref().is_some_and(|(at, _)| at.elapsed() < RETRY_PAUSE) {
             return false;
         }
-        let window_bytes = match self.when_full {
-            WhenFull::Wait => WINDOW_BYTES,
-            WhenFull::Connect => SMALL_WINDOW_BYTES,
+        let window_bytes = match lane {
+            Lane::Short => WINDOW_BYTES,
+            Lane::Lasting | Lane::Renewals => SMALL_WINDOW_BYTES,
         };
         *failed = match Client::dial(config, &self.url, tls, window_bytes, false).await {
             Ok(client) => {
-                *lock(&self.connected) = Some(Arc::new(client));
+                lock(&self.connected)[lane as usize] = Some(Arc::new(client));
                 None
             }
             Err(DialError::Permanent(error) | DialError::Temporary(error)) => Some((Instant::now(), error)),
@@ -206,14 +202,15 @@ impl Endpoint {
         failed.is_none()
     }
 
-    /// Forgets a broken connection, unless another call has already replaced it.
-    fn forget(&self, client: &Arc<Client>) {
+    /// Forgets a broken connection, unless another call has already replaced it. The other lanes take no new calls on theirs
+    /// either, because an idle connection sends no pings, and wouldn't notice that the machine has died.
+    fn forget(&self, lane: Lane, client: &Arc<Client>) {
         let mut connected = lock(&self.connected);
-        if connected
+        if connected[lane as usize]
             .as_ref()
             .is_some_and(|current| Arc::ptr_eq(current, client))
         {
-            *connected = None;
+            *connected = Default::default();
         }
     }
 }

@@ -6,7 +6,7 @@ use api::method::{Method, Shape};
 use api::version::ReleaseLine;
 use budget::Purpose;
 use bytes::Bytes;
-use client::{Config, Pool, Stream, WhenFull};
+use client::{Config, Lane, Pool, Stream};
 use listener::route::{Recipe, Route};
 use prost::Message;
 
@@ -19,11 +19,7 @@ const RETRIES_MAX: usize = 3;
 
 /// The connections to the members.
 pub struct Members {
-    calls: Pool,
-    /// Long-lived calls (such as watches and locks) and lease renewals each get a separate connection pool. Otherwise
-    /// they could use up the streams or the flow-control window that short calls need.
-    lasting: Pool,
-    renewals: Pool,
+    pool: Pool,
     /// The maximum request size, from `--max-send-bytes`.
     request_bytes_max: usize,
 }
@@ -31,21 +27,17 @@ pub struct Members {
 impl Members {
     pub fn new(config: Config, request_bytes_max: usize) -> Result<Members, client::Error> {
         Ok(Members {
-            calls: Pool::new(config.clone(), WhenFull::Wait)?,
-            lasting: Pool::new(config.clone(), WhenFull::Connect)?,
-            renewals: Pool::new(config, WhenFull::Connect)?,
+            pool: Pool::new(config)?,
             request_bytes_max,
         })
     }
 
     pub fn endpoints(&self) -> Vec<String> {
-        self.calls.endpoints()
+        self.pool.endpoints()
     }
 
     pub fn set_endpoints(&self, endpoints: &[String]) {
-        self.calls.set_endpoints(endpoints);
-        self.lasting.set_endpoints(endpoints);
-        self.renewals.set_endpoints(endpoints);
+        self.pool.set_endpoints(endpoints);
     }
 
     /// Sends a request and returns the only response.
@@ -100,7 +92,7 @@ impl Members {
                 format!("trying to send message larger than max ({length} vs. {max})"),
             ));
         }
-        let mut stream = start(self.pool(path), path, caller).await?;
+        let mut stream = self.duplex(path, caller).await?;
         stream.send_encoded(message)?;
         stream.finish()?;
         Ok(stream)
@@ -108,23 +100,16 @@ impl Members {
 
     /// Opens a bidirectional streaming call.
     pub async fn duplex(&self, path: &str, caller: &Caller) -> Result<Stream, Status> {
-        start(self.pool(path), path, caller).await
+        let lane = match Route::find(path, ReleaseLine::V3_7) {
+            Ok(Route::Member(Method::LeaseKeepAlive)) => Lane::Renewals,
+            Ok(Route::Recipe(Recipe::Lock | Recipe::Campaign)) => Lane::Lasting,
+            Ok(route) if route.shape() != Shape::Unary => Lane::Lasting,
+            _ => Lane::Short,
+        };
+        let metadata = caller.metadata();
+        let metadata: Vec<(&str, &str)> = metadata.iter().map(|(name, value)| (*name, &**value)).collect();
+        self.pool.stream(lane, path, &metadata).await
     }
-
-    fn pool(&self, path: &str) -> &Pool {
-        match Route::find(path, ReleaseLine::V3_7) {
-            Ok(Route::Member(Method::LeaseKeepAlive)) => &self.renewals,
-            Ok(Route::Recipe(Recipe::Lock | Recipe::Campaign)) => &self.lasting,
-            Ok(route) if route.shape() != Shape::Unary => &self.lasting,
-            _ => &self.calls,
-        }
-    }
-}
-
-async fn start(pool: &Pool, path: &str, caller: &Caller) -> Result<Stream, Status> {
-    let metadata = caller.metadata();
-    let metadata: Vec<(&str, &str)> = metadata.iter().map(|(name, value)| (*name, &**value)).collect();
-    pool.stream(path, &metadata).await
 }
 
 /// Decodes a response from a member.

@@ -587,6 +587,7 @@ fn keys_that_would_fill_the_store_come_back_by_way_of_a_backup() {
     // This also brings the size of the data file up to date.
     let target = format!("--backup-target=file://{}/rescue", member.dir.display());
     shell.ok(&format!("backup now {target}"));
+    shell.expect("undo app/ --prefix --dry-run", 0, &["app/0"]);
     shell.expect("undo app/ --prefix --yes", 1, &["quota", "--physical 20"]);
     shell.ok("ctl compaction --physical 20");
     shell.expect(&format!("undo app/ --prefix --yes {target}"), 0, &["18 created"]);

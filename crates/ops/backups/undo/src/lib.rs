@@ -26,7 +26,6 @@ mod times;
 mod watch;
 
 use backup::Moment;
-use types::Revision;
 
 pub use error::{Error, HostError, Searched};
 pub use host::{Backups, Connection, Host};
@@ -47,15 +46,7 @@ pub fn plan(host: &dyn Host, options: &Options) -> Result<Undo, Error> {
         Some(name) => kubernetes::plan(&mut reader, name, revision)?,
         None => plain::plan(&mut reader, revision)?,
     };
-    // Only a compaction would make room again, and that would destroy the keys that we haven't written yet.
-    if !undo.is_from_backups
-        && let Some(store) = reader
-            .connect()?
-            .status()
-            .filter(|store| undo.plan.may_fill(store))
-    {
-        return Err(Error::NoRoom(Revision(store.header.unwrap_or_default().revision)));
-    }
+    undo.plan.needs_history = !undo.is_from_backups;
     undo.plan.cluster_id = Some(reader.cluster_id);
     undo.plan.is_kubernetes = options.namespace.is_some();
     Ok(undo)

@@ -43,6 +43,8 @@ pub struct Plan {
     pub expects_conflicts: bool,
     /// Set if the keys are known to be Kubernetes objects, even under an unusual `--etcd-prefix`.
     pub is_kubernetes: bool,
+    /// Whether the values come from the history of that cluster.
+    pub(crate) needs_history: bool,
     /// The cluster that the preview is about, if the plan will be written through another connection.
     pub cluster_id: Option<u64>,
 }
@@ -101,7 +103,7 @@ impl Plan {
 
     /// Whether the writes may take the store to its quota, or to where the quota guard compacts. A plan that is too small to
     /// matter may always be tried. etcd 3.5 doesn't tell its quota.
-    pub(crate) fn may_fill(&self, store: &pb::StatusResponse) -> bool {
+    fn may_fill(&self, store: &pb::StatusResponse) -> bool {
         let sizes = self
             .steps
             .iter()
@@ -132,6 +134,14 @@ impl Plan {
             && member.cluster_id(&first.wanted.key)? != expected
         {
             return Err(Error::OtherCluster(member.client.authority().to_owned()));
+        }
+        // Only a compaction would make room again, and that would destroy the keys that we haven't written yet.
+        if self.needs_history
+            && let Some(store) = member.status().filter(|store| self.may_fill(store))
+        {
+            return Err(Error::NoRoom(types::Revision(
+                store.header.unwrap_or_default().revision,
+            )));
         }
         let mut progress = (member.progress)("writing", self.steps.len() as u64);
         let mut batches = VecDeque::from([&mut self.steps[..]]);

@@ -51,6 +51,10 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 const TRIAL_PAUSE: Duration = Duration::from_secs(3600);
 /// How long a member stays in its cluster after it has left for a repair in vain.
 const REST: Duration = Duration::from_secs(60);
+/// During a copy, we ask the source this often whether its cluster still has a leader.
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// A cluster that has lost its leader for longer than an election takes needs our vote.
+const NEEDED_AFTER: Duration = Duration::from_secs(2);
 /// How many pages we read at a time to see whether the damage has gone.
 const RECHECK_PAGES: u64 = 256;
 
@@ -113,6 +117,7 @@ impl Stopped<'_> {
         let mut others = Others::new(self.dialer, self.dirs, self.backups);
         others.inbox = Some((&inbox, arrivals));
         others.answers_by = began.checked_add(patience).filter(|_| !self.has_turn);
+        others.may_return = patience < Duration::MAX;
         let damaged = self.dirs.disk.open(&path, Open::Read).ok();
         let is_replaced = || {
             damaged
@@ -157,7 +162,7 @@ impl Stopped<'_> {
                     reasons.report(text, &reason, log);
                     *lock(&inbox.reason) = "no good copy is available yet, and its log says why".to_owned();
                     let pause = pause(began);
-                    if began.elapsed() + pause >= patience {
+                    if began.elapsed() + pause >= patience || others.time_left().is_zero() {
                         return Ok(Outcome::NoSourceYet);
                     }
                     std::thread::sleep(pause);
@@ -375,6 +380,8 @@ struct Others<'a> {
     inbox: Option<(&'a Inbox, Receiver<Arrival>)>,
     /// When we stop waiting for sources that hang, because the cluster may be waiting for us.
     answers_by: Option<Instant>,
+    /// Whether the member can try to go on with its damaged file.
+    may_return: bool,
     /// The members that have answered, and can store new entries.
     answering: Vec<MemberId>,
     one_is_repairing: bool,
@@ -394,6 +401,7 @@ impl<'a> Others<'a> {
             member_id: MemberId::NONE,
             inbox: None,
             answers_by: None,
+            may_return: false,
             answering: Vec::new(),
             one_is_repairing: false,
             trial: None,
@@ -403,6 +411,12 @@ impl<'a> Others<'a> {
 
     fn time_left(&self) -> Duration {
         (self.answers_by).map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()))
+    }
+
+    /// `None` if that member doesn't say.
+    fn has_leader(&self, member: &Member) -> Option<bool> {
+        let ask = |url: &String| bootstrap::send(self.dialer, url, Call::get(REPAIR_PATH, NEEDED_AFTER)).ok();
+        serde_json::from_slice(&member.peer_urls.iter().find_map(ask)?.body).ok()
     }
 
     /// Sends a [`Request`], notes what the response says about that member, and returns its body.
@@ -460,9 +474,22 @@ impl Sources for Others<'_> {
         *lock(&inbox.reason) = "it is copying the data of another member".to_owned();
         // Once the transfer has begun, we wait without a time limit, because the transport ends a transfer that stalls.
         let mut is_receiving = false;
+        let began = Instant::now();
+        // If the cluster has never had a leader during the copy, it may be waiting for this very repair.
+        let mut had_leader_at = None;
         loop {
+            match self.has_leader(member) {
+                Some(true) => had_leader_at = Some(Instant::now()),
+                Some(false)
+                    if self.may_return && had_leader_at.is_some_and(|at| at.elapsed() > NEEDED_AFTER) =>
+                {
+                    self.answers_by = Some(Instant::now());
+                    return Err(Obstacle::Passing("the cluster needs our vote first".to_owned()));
+                }
+                _ => {}
+            }
             logging::notify_systemd_status("repairing the data file", Some(START_EXTENSION));
-            match arrivals.recv_timeout(ANSWER_TIMEOUT) {
+            match arrivals.recv_timeout(ASK_EVERY) {
                 Ok(Arrival::Began(from)) => is_receiving |= from == member.id,
                 Ok(Arrival::File(from, path)) if from == member.id => return Ok(path),
                 Ok(Arrival::File(_, path)) => drop(self.dirs.disk.remove_file(&path)),
@@ -470,7 +497,7 @@ impl Sources for Others<'_> {
                     let text = "its copy was cut off, or this disk has no room for it";
                     return Err(Obstacle::Passing(text.to_owned()));
                 }
-                Err(_) if !is_receiving => {
+                Err(_) if !is_receiving && began.elapsed() > ANSWER_TIMEOUT => {
                     return Err(Obstacle::Passing("its copy hasn't arrived".to_owned()));
                 }
                 Ok(Arrival::Failed(_)) | Err(_) => {}

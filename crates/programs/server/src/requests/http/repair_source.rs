@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use rafthttp::{HttpResponse, Responder};
 use recovery::repair::{Obstacle, Request, Witness, offer};
 use serde_json::json;
-use types::{LogIndex, Term};
+use types::{LogIndex, MemberId, Term};
 
 use crate::peers::codec::{LAGGING_HEADER, REPAIRING_HEADER};
 use crate::requests::front_thread::Common;
@@ -41,8 +41,12 @@ enum Comparison {
     Finished(Instant),
 }
 
-/// Responds from a thread of its own, because it has to read the WAL.
+/// Responds from a thread of its own, because it has to read the WAL. A request without a body only asks whether we have a leader.
 pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
+    if body.is_empty() {
+        let has_leader = common.shared.raft_status.leader() != MemberId::NONE;
+        return responder.send(HttpResponse::ok(&has_leader.to_string()));
+    }
     let Ok(request) = serde_json::from_slice::<Request>(body) else {
         return responder.send(HttpResponse::error(400, "the request is invalid"));
     };

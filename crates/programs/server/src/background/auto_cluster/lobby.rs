@@ -5,7 +5,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex};
-use std::thread;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use auto_cluster::{Action, Backups, Empty, Newcomer, Start, Target};
@@ -28,7 +28,7 @@ use crate::startup::bootstrap::{self, StandIn, StartError, Waiter};
 const PAUSE: Duration = Duration::from_millis(250);
 /// The additional pause after a look at the backup target, which may be charged by the request.
 const TARGET_PAUSE: Duration = Duration::from_secs(1);
-/// How long we wait for the target before we go back to watching our disk and the other members.
+/// After this time, we report that we are waiting for the target.
 const TARGET_PATIENCE: Duration = Duration::from_secs(10);
 /// How far systemd's start timeout is extended after each round.
 const START_EXTENSION: Duration = Duration::from_secs(120);
@@ -84,6 +84,40 @@ impl Waiter for MakingWay {
 
     fn reply(&self, question: &[u8]) -> Option<HttpResponse> {
         Some(wire::respond(question, |_| None))
+    }
+}
+
+/// Lists the backup target on another thread, so that we go on watching our disk and the other members if it is slow.
+#[derive(Default)]
+struct TargetWatcher {
+    listing: Option<(JoinHandle<Backups>, Instant)>,
+    /// Whether a round since the listing began has failed to find the same empty members. A cluster may then have added a backup.
+    is_outdated: bool,
+    has_answered: bool,
+}
+
+impl TargetWatcher {
+    /// Begins a listing if none is running. Returns `None` while there is nothing new to say.
+    fn poll(&mut self, location: &backup::Location) -> Option<Backups> {
+        let Some((thread, began)) = &self.listing else {
+            let location = location.clone();
+            let list = move || match location.clusters() {
+                Ok(clusters) if clusters.is_empty() => Backups::Absent,
+                Ok(_) => Backups::Present,
+                Err(error) => Backups::Unknown(error.to_string()),
+            };
+            self.listing = Some((thread::Builder::new().spawn(list).ok()?, Instant::now()));
+            self.is_outdated = false;
+            return None;
+        };
+        if !thread.is_finished() {
+            let is_silent = !self.has_answered && began.elapsed() > TARGET_PATIENCE;
+            return is_silent
+                .then(|| Backups::Unknown(format!("it hasn't answered within {TARGET_PATIENCE:?}")));
+        }
+        let (thread, _) = self.listing.take()?;
+        self.has_answered = !self.is_outdated;
+        thread.join().ok().filter(|_| self.has_answered)
     }
 }
 
@@ -172,7 +206,7 @@ impl Lobby<'_> {
         let mut reasons = Reasons::new();
         let newcomer = || lock(&waiting.newcomer);
         let data_file = self.lock_data_file(config)?;
-        let target = doctor_host::MayHang::new();
+        let mut target = TargetWatcher::default();
         loop {
             let list = list.poll(&chores, self.log);
             if list
@@ -195,15 +229,12 @@ impl Lobby<'_> {
             let mut action = newcomer().end_round(waiting.since.elapsed());
             let mut pause = PAUSE;
             if let (Action::CheckBackups, Some(backups)) = (&action, self.backups) {
-                let location = backups.location.clone();
-                let found = match target.within(TARGET_PATIENCE, move || location.clusters()) {
-                    Some(Ok(clusters)) if clusters.is_empty() => Backups::Absent,
-                    Some(Ok(_)) => Backups::Present,
-                    Some(Err(error)) => Backups::Unknown(error.to_string()),
-                    None => Backups::Unknown(format!("it hasn't answered within {TARGET_PATIENCE:?}")),
-                };
-                action = newcomer().handle_backups(found);
-                pause += TARGET_PAUSE;
+                if let Some(found) = target.poll(&backups.location) {
+                    action = newcomer().handle_backups(found);
+                    pause += TARGET_PAUSE;
+                }
+            } else {
+                target.is_outdated = true;
             }
             match action {
                 Action::Start(start) => return Ok(start),

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::error::NOT_CAUGHT_UP;
+use api::error::{NOT_CAUGHT_UP, TOO_FULL_TO_CATCH_UP};
 use listener::{Protocol, Socket};
 use member::Shared;
 use tokio::sync::Notify;
@@ -57,9 +57,12 @@ impl Door {
     }
 
     fn is_open(&self) -> bool {
-        // The member of a journal only gets here if that is halted, which no other member and no waiting would cure.
-        let is_catching_up =
-            self.shared.journal.is_none() && self.shared.withholds_data() == Some(NOT_CAUGHT_UP);
+        let is_catching_up = match self.shared.withholds_data() {
+            // The member of a journal only gets here if that is halted, which no other member and no waiting would cure.
+            _ if self.shared.journal.is_some() => false,
+            Some(reason) if reason == TOO_FULL_TO_CATCH_UP => self.shared.cluster_info().members.len() > 1,
+            reason => reason == Some(NOT_CAUGHT_UP),
+        };
         !is_catching_up && !self.is_shut.get()
     }
 

@@ -135,11 +135,16 @@ impl Socket {
     }
 
     /// Whether the client may be a proxy that shows its certificate on behalf of strangers. With etcd, that is safe as long as
-    /// it only speaks HTTP/1, because gRPC can't pass through it. Browsers choose HTTP/2.
-    pub fn may_be_http1_proxy(&self) -> bool {
+    /// gRPC can't pass through it, because it only speaks HTTP/1 or the port has no gRPC. Our own commands name another protocol.
+    pub fn may_lend_certificate(&self, port_has_grpc: bool) -> bool {
         let Socket::Tls(tls) = self else { return false };
         let (_, session) = tls.stream.stream.get_ref();
-        session.peer_certificates().is_some() && matches!(session.alpn_protocol(), None | Some(b"http/1.1"))
+        let lacks_grpc = match session.alpn_protocol() {
+            None | Some(b"http/1.1") => true,
+            Some(b"h2") => !port_has_grpc,
+            Some(_) => false,
+        };
+        session.peer_certificates().is_some() && lacks_grpc
     }
 
     /// Reads until the first bytes show the client's protocol.

@@ -198,7 +198,7 @@ async fn serve_socket(
     let common_name = socket.common_name().filter(|_| requires_certificate);
     // With the JSON gateway off, a `--listen-client-http-urls` listener gives no access to keys. The console would
     // provide such access, so it must be off on that listener too, and likewise behind an HTTP/1 proxy.
-    let is_certificate_own = !socket.may_be_http1_proxy();
+    let is_certificate_own = !socket.may_lend_certificate(matches!(kind, ListenerKind::Client { .. }));
     let serves_keys =
         (kind != ListenerKind::ClientHttp && is_certificate_own) || front.common.config.enable_grpc_gateway;
     let routes = HttpRoutes::Client {

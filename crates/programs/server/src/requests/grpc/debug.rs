@@ -11,8 +11,9 @@ use http2::Head;
 const VARIABLE: &str = "GODEBUG";
 
 /// Headers whose values are not printed.
-const SECRET: [&str; 5] = [
+const SECRET: [&str; 6] = [
     "authorization",
+    "grpc-metadata-authorization",
     "token",
     "grpc-metadata-token",
     "cookie",

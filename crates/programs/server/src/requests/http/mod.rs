@@ -69,7 +69,7 @@ pub enum HttpRoutes {
         /// ignores it.
         common_name: Option<Arc<str>>,
         has_console: bool,
-        /// Whether the console may use the certificate. See [`listener::Socket::may_be_http1_proxy`].
+        /// Whether the console may use the certificate. See [`listener::Socket::may_lend_certificate`].
         is_certificate_own: bool,
         /// The client's address; `None` on a unix socket.
         client: Option<IpAddr>,

@@ -22,7 +22,7 @@ pub const FALSE_PASS: &str = "false pass";
 pub const DESTROYED_WRITE: &str = "destroyed write";
 
 /// The search for writes comes last, so that little can happen between it and a step that destroys data.
-pub const CHECKS: [(&str, Check); 8] = [
+pub const CHECKS: [(&str, Check); 9] = [
     ("split cluster", split_cluster),
     ("empty cluster", |world| empty_cluster(world)),
     (FALSE_PASS, |world| false_pass(world)),
@@ -30,6 +30,7 @@ pub const CHECKS: [(&str, Check); 8] = [
         world.failed_repair.clone().map_or(Ok(Excuses::new()), Err)
     }),
     ("needless outage", service::needless_outage),
+    ("trapped clients", service::trapped_clients),
     ("lost write", service::lost_write),
     ("stopped backups", service::stopped_backups),
     (DESTROYED_WRITE, |world| destroyed_write(world)),

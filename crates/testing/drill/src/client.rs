@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -130,6 +131,18 @@ pub fn stored_writes(address: &str) -> Option<BTreeSet<u64>> {
         .flatten()
         .map(write)
         .collect()
+}
+
+/// Whether the member completes the HTTP/2 handshake, for which gRPC libraries wait before they use a connection.
+pub fn admits_libraries(address: &str) -> bool {
+    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    let shake_hands = || {
+        let mut socket = TcpStream::connect((address, 2379))?;
+        socket.set_read_timeout(Some(Duration::from_secs(1)))?;
+        socket.write_all(PREFACE_AND_SETTINGS)?;
+        socket.read_exact(&mut [0])
+    };
+    shake_hands().is_ok()
 }
 
 /// Calls a route of the JSON gateway. Like `etcdctl`, it gives up after five seconds.

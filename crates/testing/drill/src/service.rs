@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::client::{Ack, FIRST_WRITE, stored_writes};
+use crate::client::{Ack, FIRST_WRITE, admits_libraries, stored_writes};
 use crate::excuses::{self, Excuse};
 use crate::world::{World, count, target};
 
@@ -36,6 +36,29 @@ pub fn needless_outage(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
     match outlasts_patience(world, silent) {
         Some(at) => Err(format!(
             "{} is healthy and has a quorum, but has accepted no write for {PATIENCE} s",
+            world.machines[at].name
+        )),
+        None => Ok(BTreeSet::new()),
+    }
+}
+
+/// While the others serve, a member with a full disk either accepts writes or lets no gRPC library connect, as if it had
+/// exited like etcd. Those libraries go on using a member that answers with errors.
+pub fn trapped_clients(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
+    if quorum(world).is_none() || world.is_replaced {
+        return Ok(BTreeSet::new());
+    }
+    let trap = |world: &World| {
+        let since = Instant::now() - Duration::from_secs(2);
+        world.members().into_iter().find(|at| {
+            let machine = &world.machines[*at];
+            let is_only_full = machine.volume.is_full && !machine.is_in_doubt && !machine.is_cut();
+            is_only_full && latest_ack(world, *at, since).is_none() && admits_libraries(&machine.address)
+        })
+    };
+    match outlasts_patience(world, trap) {
+        Some(at) => Err(format!(
+            "{} has a full disk and accepts no writes, but still admits clients",
             world.machines[at].name
         )),
         None => Ok(BTreeSet::new()),

@@ -7,12 +7,12 @@ use std::str::FromStr;
 use fastrand::Rng;
 
 /// The words of a set-up. The first five are the modes, and a set-up begins with one of those. There are three voters,
-/// unless it says `single` or `five`.
+/// unless it says `single` or `five`. With `short-log`, a member that has missed a few seconds needs a snapshot.
 ///
 /// `plain` is like `static`, but has nothing that etcd lacks, and keeps the default timeouts. Its stories are also played
 /// with `only-etcd`, as a control. `no-fsync` serves to show that a power cut can lose writes, and
 /// `detect-silence` to measure `--detect-silent-leader`. Random stories have neither.
-pub const SETUP_WORDS: [&str; 16] = [
+pub const SETUP_WORDS: [&str; 17] = [
     "static",
     "join",
     "auto",
@@ -23,6 +23,7 @@ pub const SETUP_WORDS: [&str; 16] = [
     "target",
     "replica",
     "etcd",
+    "short-log",
     "only-etcd",
     "no-fsync",
     "detect-silence",
@@ -547,6 +548,7 @@ fn random_setup(rng: &mut Rng) -> Vec<&'static str> {
             mode != "journal" && !is_plain && !has_etcd && rng.u8(..3) == 0,
         ),
         ("etcd", has_etcd),
+        ("short-log", size % 3 == 2 && mode != "journal"),
         (file_system, !file_system.is_empty()),
     ];
     words

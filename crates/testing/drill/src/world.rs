@@ -312,6 +312,10 @@ impl World {
                 // Each damage in a story stands for another disk on another day.
                 "--data-check-interval=4s --auto-repair-limit=100",
             ),
+            (
+                story.has("short-log"),
+                "--snapshot-count=20 --snapshot-catchup-entries=20",
+            ),
             (machine.is_forced, "--force-new-cluster"),
             (machine.name == "r1" && !machine.is_stranger, "--replica"),
             (is_ours && !join.is_empty(), &format!("--join={join}")),

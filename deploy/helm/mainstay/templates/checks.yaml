@@ -107,6 +107,10 @@
     {{- if and (eq .name "ETCD_JOURNAL_SCHEMA") (ne .value $journal.schema) }}
       {{- fail (printf "This release keeps its data in the journal %q, and the upgrade would serve other data under the same name. Keep journal.url and journal.schema, or install a new release." .value) }}
     {{- end }}
+    {{- $userAndOptions := "^[^?]*@|\\?.*" }}
+    {{- if and (eq .name "ETCD_JOURNAL") $journal.url (ne (regexReplaceAll $userAndOptions .value "") (regexReplaceAll $userAndOptions $journal.url "")) }}
+      {{- fail (printf "journal.url names another host or database. If that has a copy of the journal, old and new pods would accept writes separately. Stop all members before you make the copy, and then repeat this command. This stops them: kubectl delete --namespace %s deployment %s --cascade=foreground" $.Release.Namespace $name) }}
+    {{- end }}
   {{- end }}
 {{- end }}
 {{- if and .Release.IsUpgrade (not $old) (not (lookup "v1" "Service" .Release.Namespace $name)) }}
@@ -121,6 +125,10 @@
   {{- $container := first .spec.template.spec.containers }}
   {{- if not .spec.volumeClaimTemplates }}
     {{- fail (printf "The StatefulSet %s has no persistent volumes, so replacing its pods would lose the data." $name) }}
+  {{- end }}
+  {{- /* Kubernetes refuses this too, but only after Helm has pointed the Services at pods that don't exist. */}}
+  {{- if ne (toJson .spec.selector.matchLabels) (include "mainstay.memberSelector" $ | fromYaml | toJson) }}
+    {{- fail (printf "Kubernetes can't change the selector of the StatefulSet %s, which is %s. Set nameOverride to match it. If you are coming from Bitnami's chart, follow docs/guides/bitnami.md." $name (toJson .spec.selector.matchLabels)) }}
   {{- end }}
   {{- $claim := (first .spec.volumeClaimTemplates).spec }}
   {{- if or (ne $claim.resources.requests.storage $.Values.storage.size) (ne ($claim.storageClassName | default "") (include "mainstay.storageClass" $)) }}
@@ -170,6 +178,13 @@
     {{- with lookup "v1" "Service" $.Release.Namespace $name }}
       {{- if ne .spec.type $.Values.service.type }}
         {{- fail (printf "Set service.type=%s, as in Bitnami's release, so that its clients keep their address." .spec.type) }}
+      {{- end }}
+      {{- if and .spec.loadBalancerSourceRanges (not $.Values.service.loadBalancerSourceRanges) }}
+        {{- fail (printf "Set service.loadBalancerSourceRanges to %s, as in Bitnami's release, or anybody could connect." (toJson .spec.loadBalancerSourceRanges)) }}
+      {{- end }}
+      {{- $annotations := omit (.metadata.annotations | default dict) "meta.helm.sh/release-name" "meta.helm.sh/release-namespace" }}
+      {{- if and (eq .spec.type "LoadBalancer") $annotations (not $.Values.service.annotations) }}
+        {{- fail (printf "Set service.annotations, because these may keep the load balancer private: %s" (toJson $annotations)) }}
       {{- end }}
     {{- end }}
     {{- range dig "spec" "ingress" list (lookup "networking.k8s.io/v1" "NetworkPolicy" $.Release.Namespace $name) }}

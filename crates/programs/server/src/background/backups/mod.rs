@@ -175,9 +175,6 @@ impl Driver {
             let mut report = None;
             match inbox.recv_timeout(TICK) {
                 Ok(Message::Quit) => return,
-                Ok(Message::Stop(reply)) if self.records.is_target_away(LAST_UPLOAD_MAX) => {
-                    drop(reply.send(Err("the target doesn't answer".to_owned())));
-                }
                 Ok(Message::Stop(reply)) => (input, self.stop_reply) = (Some(Input::Stop), Some(reply)),
                 Ok(Message::Report(received)) => report = Some(received),
                 Err(_) => {}

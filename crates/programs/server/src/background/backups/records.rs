@@ -61,12 +61,6 @@ impl Records {
         }
     }
 
-    /// Whether the target has left a small read unanswered for this long, or keeps failing.
-    pub(super) fn is_target_away(&self, patience: Duration) -> bool {
-        let is_looking = !self.is_idle && self.common.source.shared.journal.is_none();
-        is_looking && (self.failing_since.is_some() || self.supervisor.elapsed() > patience)
-    }
-
     /// Tells the log and `doctor` once a replacement could have gone unnoticed for longer than we promise.
     fn track_failure(&mut self, error: Option<Error>, now: Instant) {
         if error.is_some() {

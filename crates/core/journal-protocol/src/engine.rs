@@ -132,7 +132,7 @@ pub enum ErrorKind {
     TimedOut,
     /// Waiting won't help, as with a wrong password or a missing journal.
     Misconfigured,
-    /// A snapshot is incomplete or has the wrong checksum.
+    /// A snapshot is incomplete or has the wrong checksum, or the log lacks rows that a starting member has.
     Damaged,
 }
 

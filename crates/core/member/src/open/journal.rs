@@ -14,7 +14,7 @@ use api::version::ReleaseLine;
 use aside::{Comparison, Reason};
 use disk::Disk;
 use gocompat::log::{Level, Log, LogLine};
-use journal_protocol::{Description, Engine, ID_BITS, Located, Position};
+use journal_protocol::{Description, Engine, ErrorKind, ID_BITS, Located, Position};
 use mvcc::schema;
 use types::{ClusterId, LogIndex, Lookup, MemberId};
 
@@ -211,18 +211,24 @@ pub fn prepare(
 }
 
 /// A cache with rows that the log lacks normally halts the journal. But it may just as well come from a copy of the database,
-/// so a cluster that is serving can only be halted by one of its own members.
+/// so a cluster that is serving can only be halted by one of its own members. Any other waits, because the answer may also have
+/// come from a former primary.
 fn refuse_stranger(journal: &Description, predecessor: MemberId, config: &Config) -> Result<(), Error> {
     let is_serving = journal.halt.is_none() && journal.is_gate_open && !journal.members.is_empty();
     if !is_serving || journal.members.iter().any(|member| member.id == predecessor) {
         return Ok(());
     }
-    Err(Error::Refused(format!(
-        "{} has writes that the journal lacks, and the cluster has gone on without this member. If it has run on a copy of \
-         the database, move the directory away and start it again. Otherwise the database has lost those writes, and {} \
-         may be their only copy: see 'If both sides have writes' in docs/runbooks/journal.md",
+    let message = format!(
+        "{} has writes that this database server lacks, and its journal doesn't list this member. During a failover, that \
+         will pass. If the member has run on a copy of the database, stop it and move the directory away. Otherwise the \
+         database has lost those writes, and {} may be their only copy: see 'If both sides have writes' in \
+         docs/runbooks/journal.md",
         config.data_dir.display(),
         config.db_path().display()
+    );
+    Err(Error::Journal(journal_protocol::Error::new(
+        ErrorKind::Damaged,
+        message,
     )))
 }
 

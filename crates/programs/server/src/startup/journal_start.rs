@@ -145,6 +145,8 @@ pub fn open(
                 }
                 // Loading a damaged snapshot again is expensive, and only helps once a newer one has been stored.
                 thread::sleep(if error.kind == ErrorKind::Damaged {
+                    // A new connection may lead to a newer primary.
+                    engine = journal::Postgres::new(settings).map_err(Error::Journal)?;
                     WARN_EVERY
                 } else {
                     retry_pause(starting.began.elapsed())

@@ -880,7 +880,8 @@ fn a_member_that_has_run_on_a_copy_of_the_database_cannot_halt_the_original() {
     copy.call(0, put("k", "trial")).unwrap();
     copy.wait(1);
     let started = cluster.start(copy.kill(0));
-    assert!(matches!(started, Err(Error::Journal(error)) if error.kind == ErrorKind::Damaged));
+    assert!(matches!(started, Err(Error::Journal(error))
+        if error.kind == ErrorKind::Damaged && error.message.contains("doesn't list this member")));
     cluster.call(0, put("k", "v")).unwrap();
 }
 

@@ -27,7 +27,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const CONNECTION_PATIENCE: Duration = Duration::from_secs(60);
 /// The same for a call that requires a leader or asks for the status, whose client would rather try elsewhere.
 const PROBE_PATIENCE: Duration = Duration::from_secs(1);
-/// The maximum number of calls per connection, except in [`Lane::Short`]. At this number, the calls' flow-control
+/// The maximum number of long-lived calls per connection. At this number, the calls' flow-control
 /// windows add up to half of the connection's window. Calls whose responses go unread therefore can't use up the
 /// connection's window and block other calls.
 const LASTING_CALLS_MAX: usize = (CONNECTION_WINDOW_BYTES / SMALL_WINDOW_BYTES / 2) as usize;
@@ -37,7 +37,7 @@ const LASTING_CALLS_MAX: usize = (CONNECTION_WINDOW_BYTES / SMALL_WINDOW_BYTES /
 pub enum Lane {
     /// Calls that end soon. At the server's limit on concurrent streams, they wait for each other.
     Short,
-    /// Calls that may never end, such as watches. At that limit, they get another connection.
+    /// Calls that may never end, such as watches. When their connection is full, the pool opens another.
     Lasting,
     /// Like `Lasting`, but for lease renewals, which mustn't queue behind events.
     Renewals,

@@ -1,6 +1,6 @@
-//! Decides when a full data file warrants an alarm, and disarms alarms once their cause is gone, which etcd leaves to the operator.
+//! Decides when a full data file raises an alarm. Unlike etcd, it also disarms alarms once their cause is gone.
 //!
-//! The member proposes the same log entry as `etcdctl alarm disarm`, so etcd members in a mixed cluster apply the
+//! To disarm one, the member proposes the same log entry as `etcdctl alarm disarm`, so etcd members in a mixed cluster apply the
 //! removal in the same way.
 
 use std::time::Duration;

@@ -43,7 +43,7 @@ pub struct Plan {
     pub expects_conflicts: bool,
     /// Set if the keys are known to be Kubernetes objects, even under an unusual `--etcd-prefix`.
     pub is_kubernetes: bool,
-    /// Whether the values come from the history of that cluster.
+    /// Whether the values come from the cluster's own history, rather than from backups or a file.
     pub(crate) needs_history: bool,
     /// The cluster that the preview is about, if the plan will be written through another connection.
     pub cluster_id: Option<u64>,

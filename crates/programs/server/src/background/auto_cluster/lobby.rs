@@ -97,7 +97,8 @@ struct TargetWatcher {
 }
 
 impl TargetWatcher {
-    /// Begins a listing if none is running. Returns `None` while there is nothing new to say.
+    /// Returns what the target holds once a listing has finished, and starts a listing if none is running. If the first
+    /// one takes too long, the result is [`Backups::Unknown`].
     fn poll(&mut self, location: &backup::Location) -> Option<Backups> {
         let Some((thread, began)) = &self.listing else {
             let location = location.clone();

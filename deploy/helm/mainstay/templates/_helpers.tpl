@@ -1,7 +1,4 @@
-{{/*
-Names, selector labels, the claim name and the data path are the same as in Bitnami's etcd chart. Kubernetes can't
-change them in an existing StatefulSet, so this is what lets a release of that chart be upgraded to this one.
-*/}}
+{{/* Names, selector labels, the claim name and the data path must never change, because a StatefulSet's can't. */}}
 {{- define "mainstay.name" -}}
 {{ .Values.nameOverride | default .Chart.Name | lower }}
 {{- end }}
@@ -137,6 +134,11 @@ subjects: [{kind: ServiceAccount, name: {{ index . 1 }}, namespace: {{ (first .)
 {{- $unit := regexFind "[A-Za-z]*$" $text -}}
 {{- $factors := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
 {{ mulf (trimSuffix $unit $text) (get $factors $unit | default 1) | int64 }}
+{{- end }}
+
+{{/* The parts of a PostgreSQL URL that say which database it leads to. */}}
+{{- define "mainstay.database" -}}
+{{ regexReplaceAll "^[^?]*@|^[a-z]*://|\\?.*" . "" }} {{ regexFindAll "\\b(host|hostaddr|port|dbname|service)=[^&]*" . -1 | sortAlpha }}
 {{- end }}
 
 {{/* Empty if backups are off. */}}

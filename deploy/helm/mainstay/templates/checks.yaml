@@ -107,110 +107,59 @@
     {{- if and (eq .name "ETCD_JOURNAL_SCHEMA") (ne .value $journal.schema) }}
       {{- fail (printf "This release keeps its data in the journal %q, and the upgrade would serve other data under the same name. Keep journal.url and journal.schema, or install a new release." .value) }}
     {{- end }}
-    {{- $userAndOptions := "^[^?]*@|\\?.*" }}
-    {{- if and (eq .name "ETCD_JOURNAL") $journal.url (ne (regexReplaceAll $userAndOptions .value "") (regexReplaceAll $userAndOptions $journal.url "")) }}
+    {{- if and (eq .name "ETCD_JOURNAL") $journal.url (ne (include "mainstay.database" .value) (include "mainstay.database" $journal.url)) }}
       {{- fail (printf "journal.url names another host or database. If that has a copy of the journal, old and new pods would accept writes separately. Stop all members before you make the copy, and then repeat this command. This stops them: kubectl delete --namespace %s deployment %s --cascade=foreground" $.Release.Namespace $name) }}
     {{- end }}
   {{- end }}
 {{- end }}
-{{- if and .Release.IsUpgrade (not $old) (not (lookup "v1" "Service" .Release.Namespace $name)) }}
-  {{- range (lookup "apps/v1" "StatefulSet" .Release.Namespace "").items }}
-    {{- $labels := .metadata.labels | default dict }}
-    {{- if and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (regexMatch "^(etcd|mainstay)-[0-9]" (get $labels "helm.sh/chart")) }}
-      {{- fail (printf "This upgrade would replace the StatefulSet %s with an empty cluster called %s. Keep the name with nameOverride or fullnameOverride. If you are coming from Bitnami's chart, follow docs/guides/bitnami.md." .metadata.name $name) }}
+{{- /* We look at Services and pods where we can, because they remain when a StatefulSet is deleted for larger volumes. */}}
+{{- $otherChart := "A release of another etcd chart can't be upgraded to this one. Install a new release, as docs/guides/bitnami.md describes." }}
+{{- $selector := include "mainstay.memberSelector" . | fromYaml }}
+{{- range .Release.IsUpgrade | ternary (lookup "v1" "Service" .Release.Namespace "").items list }}
+  {{- $labels := .metadata.labels | default dict }}
+  {{- if eq (get $labels "app.kubernetes.io/instance") $.Release.Name }}
+    {{- $isOurs := eq .metadata.name $name }}
+    {{- $isDropped := and (not (lookup "v1" "Service" $.Release.Namespace $name)) (not (hasSuffix "-headless" .metadata.name)) }}
+    {{- if and (or $isOurs $isDropped) (regexMatch "^etcd-[0-9]" (get $labels "helm.sh/chart")) (ne $.Chart.Name "etcd") }}
+      {{- fail $otherChart }}
+    {{- else if and $isDropped (regexMatch (printf "^(mainstay|%s)-[0-9]" $.Chart.Name) (get $labels "helm.sh/chart")) }}
+      {{- fail (printf "This upgrade would replace %s with an empty cluster called %s. Keep the name with nameOverride or fullnameOverride." .metadata.name $name) }}
+    {{- else if and $isOurs (ne (dig "spec" "selector" "app.kubernetes.io/name" "" .) (get $selector "app.kubernetes.io/name")) }}
+      {{- fail (printf "The Service %s would no longer find its pods, which have the labels %s. Set nameOverride to match them." $name (toJson .spec.selector)) }}
     {{- end }}
   {{- end }}
 {{- end }}
-{{- with $old }}
-  {{- $container := first .spec.template.spec.containers }}
-  {{- if not .spec.volumeClaimTemplates }}
-    {{- fail (printf "The StatefulSet %s has no persistent volumes, so replacing its pods would lose the data." $name) }}
-  {{- end }}
-  {{- /* Kubernetes refuses this too, but only after Helm has pointed the Services at pods that don't exist. */}}
-  {{- if ne (toJson .spec.selector.matchLabels) (include "mainstay.memberSelector" $ | fromYaml | toJson) }}
-    {{- fail (printf "Kubernetes can't change the selector of the StatefulSet %s, which is %s. Set nameOverride to match it. If you are coming from Bitnami's chart, follow docs/guides/bitnami.md." $name (toJson .spec.selector.matchLabels)) }}
-  {{- end }}
-  {{- $claim := (first .spec.volumeClaimTemplates).spec }}
-  {{- if or (ne $claim.resources.requests.storage $.Values.storage.size) (ne ($claim.storageClassName | default "") (include "mainstay.storageClass" $)) }}
-    {{- fail (printf "Kubernetes can't change the volumes of a StatefulSet. Set storage.size=%s and storage.className=%q, or see 'Growing the volumes' in docs/guides/kubernetes.md." $claim.resources.requests.storage ($claim.storageClassName | default "")) }}
-  {{- end }}
-  {{- $hasPeerTls := regexMatch "\"ETCD_PEER_(CERT_FILE|AUTO_TLS)\"" (toJson $container) }}
-  {{- if ne $hasPeerTls $tls.peer.enabled }}
+{{- with dig "spec" "template" dict $old | default (lookup "v1" "Pod" .Release.Namespace (printf "%s-0" $name)) }}
+  {{- $container := first .spec.containers }}
+  {{- $hasPeerTls := contains "\"ETCD_PEER_CERT_FILE\"" (toJson .spec.containers) }}
+  {{- if and $.Release.IsUpgrade (ne $hasPeerTls $tls.peer.enabled) }}
     {{- fail (printf "Set tls.peer.enabled=%t, as in the running cluster. Members with and without TLS can't reach each other." $hasPeerTls) }}
   {{- end }}
   {{- range $container.env }}
-    {{- if and (eq $container.name "mainstay") (eq .name "ETCD_PEER_CERT_ALLOWED_CN") (ne .value $tls.peer.commonName) }}
+    {{- if and (eq .name "ETCD_PEER_CERT_ALLOWED_CN") (ne .value $tls.peer.commonName) }}
       {{- fail (printf "Set tls.peer.commonName=%s, as in the running cluster. Members with different names refuse each other." .value) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- with lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name) }}
+  {{- $class := include "mainstay.storageClass" $ }}
+  {{- if and (not $old) (eq .status.phase "Pending") $class (ne $class (.spec.storageClassName | default "")) }}
+    {{- fail (printf "The claim %s is still waiting for a volume of another storage class. First delete the claims that 'kubectl get pvc' shows as Pending." .metadata.name) }}
+  {{- end }}
+{{- end }}
+{{- with $old }}
+  {{- if ne (first .spec.template.spec.containers).name "mainstay" }}{{ fail $otherChart }}{{ end }}
+  {{- range .spec.volumeClaimTemplates }}
+    {{- $size := .spec.resources.requests.storage }}
+    {{- $class := .spec.storageClassName | default "" }}
+    {{- if or (ne $size $.Values.storage.size) (ne $class (include "mainstay.storageClass" $)) }}
+      {{- fail (printf "Kubernetes can't change the volumes of a StatefulSet. Set storage.size=%s and storage.className=%q, or see 'Growing the volumes' in docs/guides/kubernetes.md." $size $class) }}
     {{- end }}
   {{- end }}
   {{- /* Members leave before Helm applies the rest, so nothing in that rest may be able to fail. */}}
   {{- $values := dig "metadata" "annotations" "mainstay/values" "" . }}
   {{- $change := sub (int $.Values.replicas) (int .spec.replicas) }}
-  {{- if and (eq $container.name "mainstay") (ne $values (include "mainstay.checksum" $)) (or (lt $change 0) (and (gt $change 0) (not $values))) }}
+  {{- if and (ne $values (include "mainstay.checksum" $)) (or (lt $change 0) (and (gt $change 0) (not $values))) }}
     {{- fail (printf "Keep replicas=%d while you change the chart or other values, and scale afterwards." (int .spec.replicas)) }}
-  {{- end }}
-  {{- if eq $container.name "etcd" }}
-    {{- with regexFind ":3\\.[0-9]+\\.[0-9]+" $container.image | trimPrefix ":" }}
-      {{- if semverCompare "<3.5.12" . }}
-        {{- fail (printf "The release runs etcd %s. Upgrade it to 3.5.12 or later before you migrate." .) }}
-      {{- end }}
-    {{- end }}
-    {{- if contains "prestop.sh" (toJson $container.lifecycle) }}
-      {{- fail "Bitnami's pods remove their member from the cluster when they stop. First upgrade the release with Bitnami's chart and removeMemberOnContainerTermination=false, as docs/guides/bitnami.md describes." }}
-    {{- end }}
-    {{- $members := int .spec.replicas }}
-    {{- if ne $members (int $.Values.replicas) }}
-      {{- fail (printf "Set replicas=%d, as in Bitnami's release. You can scale the cluster once all members run Mainstay." $members) }}
-    {{- end }}
-    {{- if ne (regexMatch "\"ETCD_(CERT_FILE|AUTO_TLS)\"" (toJson $container.env)) $tls.client.enabled }}
-      {{- fail (printf "Set tls.client.enabled=%t, as in Bitnami's release, so that its clients keep working." (not $tls.client.enabled)) }}
-    {{- end }}
-    {{- $flags := printf "%s %s" (toJson $settings) (toJson $.Values.extraEnv) }}
-    {{- range $container.env }}
-      {{- $demandsCertificates := or (eq .name "ETCD_TRUSTED_CA_FILE") (and (eq .name "ETCD_CLIENT_CERT_AUTH") (eq (toString .value) "true")) }}
-      {{- if and $demandsCertificates $tls.client.enabled (not $tls.client.requireCertificates) }}
-        {{- fail "Set tls.client.requireCertificates=true, because Bitnami's release only admits clients that have a certificate." }}
-      {{- end }}
-      {{- if and (eq .name "ETCD_QUOTA_BACKEND_BYTES") (not (regexMatch "(?i)quota.backend.bytes" $flags)) }}
-        {{- fail (printf "Set settings.quota-backend-bytes=%s, as in Bitnami's release, or the data may not fit." (.value | default "BYTES")) }}
-      {{- end }}
-    {{- end }}
-    {{- with lookup "v1" "Service" $.Release.Namespace $name }}
-      {{- if ne .spec.type $.Values.service.type }}
-        {{- fail (printf "Set service.type=%s, as in Bitnami's release, so that its clients keep their address." .spec.type) }}
-      {{- end }}
-      {{- if and .spec.loadBalancerSourceRanges (not $.Values.service.loadBalancerSourceRanges) }}
-        {{- fail (printf "Set service.loadBalancerSourceRanges to %s, as in Bitnami's release, or anybody could connect." (toJson .spec.loadBalancerSourceRanges)) }}
-      {{- end }}
-      {{- $annotations := omit (.metadata.annotations | default dict) "meta.helm.sh/release-name" "meta.helm.sh/release-namespace" }}
-      {{- if and (eq .spec.type "LoadBalancer") $annotations (not $.Values.service.annotations) }}
-        {{- fail (printf "Set service.annotations, because these may keep the load balancer private: %s" (toJson $annotations)) }}
-      {{- end }}
-    {{- end }}
-    {{- range dig "spec" "ingress" list (lookup "networking.k8s.io/v1" "NetworkPolicy" $.Release.Namespace $name) }}
-      {{- if and .from (contains "2379" (toJson .ports)) $.Values.networkPolicy.enabled (not $.Values.networkPolicy.clients) }}
-        {{- fail "Set networkPolicy.clients, because Bitnami's release doesn't admit every pod either." }}
-      {{- end }}
-    {{- end }}
-    {{- if ne (contains "\"ETCD_ROOT_PASSWORD" (toJson $container.env)) $.Values.auth.enabled }}
-      {{- fail (printf "Set auth.enabled=%t, as in Bitnami's release, so that its clients keep working." (not $.Values.auth.enabled)) }}
-    {{- end }}
-    {{- $secrets := list (include "mainstay.rootSecret" $) }}
-    {{- range $.Values.extraVolumes }}
-      {{- $secrets = append $secrets (tpl (dig "secret" "secretName" "" .) $) }}
-    {{- end }}
-    {{- range compact $secrets }}
-      {{- $annotations := dig "metadata" "annotations" dict (lookup "v1" "Secret" $.Release.Namespace .) }}
-      {{- if and (eq (get $annotations "meta.helm.sh/release-name") $.Release.Name) (ne (get $annotations "helm.sh/resource-policy") "keep") }}
-        {{- fail (printf "Helm would delete a Secret that the members need. First run: kubectl annotate --namespace %s secret %s helm.sh/resource-policy=keep" $.Release.Namespace .) }}
-      {{- end }}
-    {{- end }}
-    {{- if has "Delete" (values (.spec.persistentVolumeClaimRetentionPolicy | default dict)) }}
-      {{- fail "Kubernetes may delete this release's volumes together with its pods. First upgrade the release with Bitnami's chart and persistentVolumeClaimRetentionPolicy set to Retain." }}
-    {{- end }}
-    {{- /* This check comes last, because following it starts the downtime. */}}
-    {{- if and $.Values.auth.enabled (gt $members 1) }}
-      {{- fail (printf "Everything is ready, so stop all etcd members now and repeat this command. With authentication on, Bitnami's etcd releases must not run in one cluster with Mainstay. This stops them and keeps their volumes: kubectl delete --namespace %s statefulset %s --cascade=foreground" $.Release.Namespace $name) }}
-    {{- end }}
   {{- end }}
 {{- end }}

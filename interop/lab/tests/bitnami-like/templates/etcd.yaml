@@ -62,14 +62,9 @@ spec:
             - {name: ETCD_INITIAL_CLUSTER_TOKEN, value: etcd-cluster-k8s}
             - name: ETCD_INITIAL_CLUSTER
               value: {{ range until 3 }}{{ if . }},{{ end }}etcd-{{ . }}=http://etcd-{{ . }}.{{ $domain }}:2380{{ end }}
-            {{- if .Values.auth }}
             - {name: ETCD_ROOT_PASSWORD, valueFrom: {secretKeyRef: {name: etcd, key: etcd-root-password}}}
-            {{- end }}
           ports: [{name: client, containerPort: 2379}, {name: peer, containerPort: 2380}]
           readinessProbe: {httpGet: {path: /readyz, port: client}, periodSeconds: 2}
-          {{- if .Values.preStop }}
-          lifecycle: {preStop: {exec: {command: [/opt/bitnami/scripts/etcd/prestop.sh]}}}
-          {{- end }}
           volumeMounts: [{name: data, mountPath: /bitnami/etcd}, {name: token, mountPath: /token}]
       volumes: [{name: token, secret: {secretName: etcd-jwt-token, defaultMode: 256}}]
   volumeClaimTemplates:

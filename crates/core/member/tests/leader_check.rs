@@ -148,6 +148,23 @@ fn a_restart_right_after_a_snapshot_transfers_no_data_file() {
 }
 
 #[test]
+fn a_leader_that_has_just_received_a_snapshot_sends_none() {
+    let mut trio = Trio::start(|config| (config.snapshot_count, config.snapshot_catchup_entries) = (5, 5));
+    write(&mut trio, "old", 1);
+    let leader = trio.leader();
+    let laggard = (leader + 1) % 3;
+    trio.cut.extend([(leader, laggard), (laggard, leader)]);
+    write(&mut trio, "new", 30);
+    trio.cut.clear();
+    trio.until("a snapshot arrives", |trio| {
+        trio.logged(laggard, "applied snapshot") > 0
+    });
+    trio.transfer(leader, laggard);
+    write(&mut trio, "newer", 1);
+    assert_eq!(trio.logged(laggard, "sending merged snapshot"), 0);
+}
+
+#[test]
 fn a_follower_that_awaits_a_snapshot_confirms_the_reads_of_a_new_leader() {
     let mut trio = Trio::start(|config| (config.snapshot_count, config.snapshot_catchup_entries) = (5, 5));
     write(&mut trio, "old", 1);

@@ -8,6 +8,9 @@
 //! also send it a read index request, the *probe*, whose answer must not be below our commit index. Both are ordinary
 //! Raft messages, so this works with etcd leaders too.
 //!
+//! Asking for the witness can cost a whole snapshot, so we don't ask after an ordinary failover, in which the new term
+//! begins just where the log that we have been following ends.
+//!
 //! A leader that fails its trial is *shunned*: we drop its messages. This member stops only if the leader then answers
 //! another probe, which proves that it has a quorum without us. That way, a lone survivor that wins an election cannot
 //! stop the majority. See `docs/decisions/other-histories.md` for the reasoning.
@@ -70,6 +73,8 @@ pub(crate) struct Guard {
     /// Whether, at startup, the member's store was freshly restored from a snapshot and had not yet been changed by any
     /// leader.
     started_restored: bool,
+    /// Whether our log has grown since this process started.
+    has_appended: bool,
     trials: BTreeMap<MemberId, Trial>,
     /// The followers that have acknowledged an entry which we had never sent, with our term and that entry's index.
     ahead: BTreeMap<MemberId, (Term, LogIndex)>,
@@ -161,6 +166,13 @@ fn committed(raft: &Raft) -> (LogIndex, Term) {
     (index, raft.term_at(index).unwrap_or_default())
 }
 
+/// Whether `append` has the first entry of its leader's term, and puts it right after an entry that we have too.
+fn continues_log(append: &Message, raft: &Raft) -> bool {
+    let begins_term = append.log_term < append.term
+        && (append.entries.first()).is_some_and(|entry| entry.term == append.term);
+    begins_term && append.index >= raft.commit_index() && raft.term_at(append.index) == Some(append.log_term)
+}
+
 impl Guard {
     pub(crate) fn new(
         raft: &Raft,
@@ -174,6 +186,7 @@ impl Guard {
         Guard {
             witness: in_memory.find(can_witness),
             started_restored,
+            has_appended: false,
             trials: BTreeMap::new(),
             ahead: BTreeMap::new(),
             acknowledgements: Vec::new(),
@@ -194,6 +207,7 @@ impl Guard {
 
     /// Updates the witness, which is our last committed entry that carries data, from raft's output.
     pub(crate) fn observe(&mut self, output: &raft::Output) {
+        self.has_appended |= !output.entries.is_empty();
         if output.snapshot.is_some() {
             self.witness = None;
         }
@@ -472,6 +486,7 @@ impl Guard {
             // The append includes the witness (our last committed entry with data), and `evidence_in` found the
             // leader's copy identical to ours.
             _ if message.index < witness && witness <= reach => trial.standing = trusted,
+            _ if self.has_appended && continues_log(message, raft) => trial.standing = trusted,
             _ if trial.answers >= ANSWERS_MAX && now >= trial.began + self.election_timeout => {
                 trial.standing = trusted
             }

@@ -257,6 +257,12 @@ impl Trio {
         self.members[at].answers.remove(&id).unwrap().unwrap();
     }
 
+    pub fn transfer(&mut self, from: usize, to: usize) {
+        let request = RaftRequest::TransferLeader { to: self.id(to) };
+        self.members[from].queues.to_raft(ToRaft::Requests(vec![request]));
+        self.until("the transfer", |trio| trio.leader_of(to) == Some(to));
+    }
+
     /// Requests a read index from a member. `read_index` returns the result.
     pub fn ask_read(&mut self, at: usize) -> u64 {
         let id = self.members[at].ids.next_id();

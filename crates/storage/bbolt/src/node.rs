@@ -324,12 +324,12 @@ impl Node {
 
     /// Whether the node is so small that it should be merged with a neighbour.
     ///
-    /// That is the case for a branch with fewer than two children, and for a node that has shrunk to a quarter of a
-    /// page or less (bbolt: node.go rebalance). A small node that hasn't shrunk is left alone, because appending keys
-    /// naturally starts with a small node.
+    /// That is the case for a leaf that has shrunk to half a page, and for a branch that has shrunk to a quarter or has
+    /// only one child. That keeps pages about as full as etcd's (bbolt: node.go rebalance). A small node that hasn't shrunk
+    /// is left alone, because appending keys naturally starts with a small node.
     pub(crate) fn is_underfull(&self, page_size: usize) -> bool {
         match self {
-            Node::Leaf(leaf) => leaf.shrunk && HEADER_BYTES + leaf.bytes <= page_size / 4,
+            Node::Leaf(leaf) => leaf.shrunk && HEADER_BYTES + leaf.bytes <= page_size / 2,
             Node::Branch(branch) => {
                 branch.children.len() < 2 || (branch.shrunk && HEADER_BYTES + branch.bytes() <= page_size / 4)
             }

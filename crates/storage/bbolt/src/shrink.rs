@@ -26,6 +26,10 @@ use crate::tree::{DEPTH_MAX, Edit};
 const MERGE_FREES_ONE_OF: usize = 10;
 /// We make another pass over the file if the previous pass freed more than `1 / PASS_FREES_ONE_OF` of its size.
 const PASS_FREES_ONE_OF: u64 = 50;
+/// A reader keeps the pages that we replace, and they count towards the quota. So we wait for readers whenever we have
+/// moved `1 / HELD_ONE_OF` of the file, or `HELD_PAGES_MIN` if that is more.
+const HELD_ONE_OF: u64 = 50;
+const HELD_PAGES_MIN: u64 = 128;
 /// How many pages a step may read for each page that it may write.
 const READS_PER_WRITE: u64 = 4;
 /// The number of extra commits that we make after each pass over the file, so that its end can be truncated.
@@ -43,9 +47,11 @@ pub struct Shrink {
     /// The size of the file when the current pass began.
     size_before: u64,
     in_use_before: u64,
-    /// The txid of the newest commit when the defragmentation started, or when its latest pass ended. As long as a
-    /// reader is using an earlier commit, the next steps can't free or erase the pages that it holds.
+    /// The commit that all readers should have reached before the next step, which can't free or erase the pages that
+    /// earlier readers hold. It advances several times in a pass, and at its end.
     barrier: u64,
+    /// How many pages the steps since the barrier may have replaced.
+    moved_pages: u64,
 }
 
 enum Stage {
@@ -76,6 +82,7 @@ impl Shrink {
             size_before: db.size(),
             in_use_before: db.size_in_use(),
             barrier: db.snapshot().txid(),
+            moved_pages: 0,
         }
     }
 
@@ -110,6 +117,8 @@ impl Shrink {
             return Ok(());
         }
         self.db.find_free_pages()?;
+        let held_max = (self.size_before / u64::from(self.db.page_size()) / HELD_ONE_OF).max(HELD_PAGES_MIN);
+        let pages_max = pages_max.min(held_max);
         let inner = &*self.db.inner;
         let mut writer = inner.writer()?;
         let snapshot = self.db.snapshot();
@@ -130,8 +139,10 @@ impl Shrink {
         })?;
         inner.truncate(&mut writer, &snapshot.pin.state.meta);
         drop(writer);
-        if matches!((&self.stage, &next), (Stage::Pass { .. }, Stage::Cut { .. })) {
-            self.barrier = self.db.snapshot().txid();
+        self.moved_pages += pages_max;
+        let is_due = self.moved_pages >= held_max || matches!(next, Stage::Cut { .. });
+        if is_due && matches!(self.stage, Stage::Pass { .. }) {
+            (self.barrier, self.moved_pages) = (self.db.snapshot().txid(), 0);
         }
         self.stage = match next {
             Stage::Cut { commits_left: 0 } => self.after_pass(),

@@ -91,3 +91,36 @@ fn no_deleted_value_stays_in_the_file() {
     let count = |text: &[u8]| bytes.windows(text.len()).filter(|window| *window == text).count();
     assert_eq!((count(b"secret"), count(b"public")), (0, 200 * 100));
 }
+
+/// A file in which two of every three values of 1.1 kB have been deleted.
+fn thinned(disk: &MemDisk) -> Db {
+    let (db, mut puts, mut deletions) = (open(disk), Batch::new(), Batch::new());
+    puts.create_bucket(b"key");
+    for number in 0..9000_u16 {
+        let key = number.to_be_bytes().to_vec();
+        puts.put(b"key", key.clone().into(), vec![0; 1100].into());
+        if number % 3 > 0 {
+            deletions.delete(b"key", key.into());
+        }
+    }
+    db.commit(&puts).unwrap();
+    db.commit(&deletions).unwrap();
+    db
+}
+
+#[test]
+fn deletions_leave_pages_half_full_without_a_defragmentation() {
+    assert!(thinned(&MemDisk::new()).size_in_use() < 2 * 3000 * 1100);
+}
+
+#[test]
+fn a_reader_that_arrives_during_a_pass_holds_few_pages() {
+    let db = thinned(&MemDisk::new());
+    let mut shrink = Shrink::new(&db);
+    shrink.step(16).unwrap();
+    let _reader = db.snapshot();
+    while !shrink.is_blocked() {
+        shrink.step(2048).unwrap();
+    }
+    assert!(db.size_occupied().unwrap() - db.size_in_use() < db.size() / 10);
+}

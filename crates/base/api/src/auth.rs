@@ -13,7 +13,7 @@ pub struct Claims {
     /// The revision of the auth store when the token was issued. Any later change to users or roles invalidates the
     /// token.
     pub revision: u64,
-    /// A fingerprint of the cluster ID and the user's password hash. etcd ignores this claim, and its tokens lack it.
+    /// The cluster ID and a fingerprint of the user's password hash. etcd ignores this claim, and its tokens lack it.
     pub binding: Option<String>,
 }
 

@@ -11,8 +11,8 @@ use serde_json::{Map, Value, json};
 
 use crate::key::{Key, Method, SignError};
 
-/// The name of the claim for [`Claims::binding`].
-const BINDING: &str = "x-mainstay";
+/// The name of the claim for [`Claims::binding`]. Mainstay 1.2 has another format under `x-mainstay`.
+const BINDING: &str = "x-mainstay-binding";
 
 /// Signs and verifies tokens with one key.
 pub struct Jwt {

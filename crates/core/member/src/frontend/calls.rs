@@ -104,8 +104,8 @@ impl Frontend {
         }
         let checked = self.check_context(method, &message, &context);
         let answer = match checked.and_then(|()| self.identify(&context, waited != Waited::No)) {
-            Ok(Identity::GrantedAt(index)) => {
-                return self.postpone_call(token, method, message, context, index);
+            Ok(Identity::NotKnownYet) => {
+                return self.postpone_call(token, method, message, context);
             }
             Ok(Identity::Known(caller)) => {
                 self.attribute_to(token, &caller);

@@ -1,8 +1,8 @@
 //! Works out which user sent a request, from its auth token or from the client certificate of its connection.
 //!
 //! A client may log in at one member and use the token at another, which may not have applied the login's entry yet.
-//! Instead of rejecting such a token straight away, we postpone the request until the entry has been applied or an
-//! election timeout has passed. Privileged requests use the same mechanism to wait for up-to-date users and roles.
+//! Instead of rejecting such a token straight away, we postpone the request until this member has applied all that was
+//! committed when it arrived. Privileged requests use the same mechanism to wait for up-to-date users and roles.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -46,25 +46,24 @@ pub(super) struct VerifiedTokens {
 #[derive(Clone, Debug)]
 struct Verified {
     caller: Caller,
-    /// Whether the token was issued by another cluster, or while the user had a different password.
-    is_foreign: bool,
+    /// Whether the token was issued for another password hash than the one that this member has.
+    has_other_hash: bool,
 }
 
 /// Computes the claim that ties a signed token to this cluster and to the user's current password. The password hash
 /// contains a random salt, so the claim doesn't help anyone guess the password.
 pub(super) fn binding(cluster_id: u64, password_hash: &[u8]) -> String {
-    let digest = Sha256::new()
-        .chain_update(cluster_id.to_be_bytes())
-        .chain_update(password_hash);
-    gocompat::hex(&digest.finalize()[..16])
+    format!(
+        "{cluster_id:x}.{}",
+        gocompat::hex(&Sha256::digest(password_hash)[..16])
+    )
 }
 
 /// The user of a request.
 pub(super) enum Identity {
     Known(Caller),
-    /// The user is not known yet. The request's token may be granted by the entry at this index, which this member
-    /// hasn't applied.
-    GrantedAt(LogIndex),
+    /// The request's token may come from a member that is ahead of this one.
+    NotKnownYet,
 }
 
 /// The reason, if any, for which a call has already been postponed.
@@ -136,9 +135,7 @@ impl Frontend {
         }
         let before = token.split_once('.').and_then(|(_, index)| index.parse().ok());
         match before.map(LogIndex) {
-            Some(before) if !waited && view.applied_index <= before => {
-                Ok(Identity::GrantedAt(before.saturating_add(1)))
-            }
+            Some(before) if !waited && view.applied_index <= before => Ok(Identity::NotKnownYet),
             _ => Err(self.refuse_token(token)),
         }
     }
@@ -172,15 +169,16 @@ impl Frontend {
     /// etcd does, and etcd accepts any token that isn't too old.
     fn identify_signed(&mut self, token: &str, view: &View, waited: bool) -> Result<Identity, Status> {
         let auth = auth_of(view)?;
-        let Verified { caller, is_foreign } = self.verify(token, auth)?;
-        match (caller.revision.cmp(&auth.revision()), is_foreign) {
-            // The token's auth revision is newer than ours, so it may come from a member that is ahead of us.
-            (Ordering::Greater, _) if !waited => {
-                Ok(Identity::GrantedAt(view.applied_index.saturating_add(1)))
-            }
-            (Ordering::Greater, _) | (Ordering::Less, true) => Err(error::AUTH_OLD_REVISION),
-            (Ordering::Equal, true) => Err(self.refuse_token(token)),
-            (_, false) => Ok(Identity::Known(caller)),
+        let Verified {
+            caller,
+            has_other_hash,
+        } = self.verify(token, auth)?;
+        match caller.revision.cmp(&auth.revision()) {
+            Ordering::Greater if !waited => Ok(Identity::NotKnownYet),
+            Ordering::Greater => Err(error::AUTH_OLD_REVISION),
+            // Another hash alone doesn't show a new password, because each member of etcd 3.4 chose its own salt.
+            Ordering::Less if has_other_hash => Err(error::AUTH_OLD_REVISION),
+            Ordering::Less | Ordering::Equal => Ok(Identity::Known(caller)),
         }
     }
 
@@ -195,8 +193,10 @@ impl Frontend {
             return Ok(verified.clone());
         }
         let claims = self.shared.secrets.verify(token);
+        let cluster = format!("{:x}.", self.config.cluster_id);
+        let claims = claims.filter(|it| it.binding.as_ref().is_none_or(|it| it.starts_with(&cluster)));
         let claims = claims.ok_or_else(|| self.refuse_token(token))?;
-        let is_foreign = claims.binding.is_some_and(|claimed| {
+        let has_other_hash = claims.binding.is_some_and(|claimed| {
             let hash = auth.password_hash(claims.user.as_bytes());
             !hash.is_ok_and(|hash| binding(self.config.cluster_id, &hash) == claimed)
         });
@@ -204,7 +204,10 @@ impl Frontend {
             user: claims.user.into(),
             revision: claims.revision,
         };
-        let verified = Verified { caller, is_foreign };
+        let verified = Verified {
+            caller,
+            has_other_hash,
+        };
         self.verified.callers.insert(token.to_owned(), verified.clone());
         Ok(verified)
     }
@@ -259,62 +262,34 @@ impl Frontend {
         Outcome::Pending
     }
 
-    /// Postpones a call until the entry at `index`, which may grant its token, has been applied.
+    /// Postpones a call until this member knows whether its token is valid.
     pub(super) fn postpone_call(
         &mut self,
         token: Token,
         method: Method,
         message: Bytes,
         context: Context,
-        index: LogIndex,
     ) -> Outcome {
         let call = Some((method, context));
-        self.postpone(token, Postponed { call, message }, index);
+        self.postpone(token, Postponed { call, message });
         Outcome::Pending
     }
 
-    /// Postpones a stream message until the entry at `index` has been applied. The stream accepts no other messages in
-    /// the meantime.
-    pub(super) fn postpone_message(&mut self, token: Token, message: Bytes, index: LogIndex) {
-        let call = None;
-        self.postpone(token, Postponed { call, message }, index);
+    /// The same for a stream message. The stream accepts no other messages in the meantime.
+    pub(super) fn postpone_message(&mut self, token: Token, message: Bytes) {
+        self.postpone(token, Postponed { call: None, message });
     }
 
-    fn postpone(&mut self, token: Token, postponed: Postponed, index: LogIndex) {
-        // If an entry that grants the token really exists, we can expect it within an election timeout, so wait no
-        // longer.
-        let until = (self.now + self.config.election_timeout, error::INVALID_AUTH_TOKEN);
+    fn postpone(&mut self, token: Token, postponed: Postponed) {
+        let until = (self.now + self.config.request_timeout, error::INVALID_AUTH_TOKEN);
         let id = self.wait(token, WaitFor::Grant(Box::new(postponed)), Some(until));
-        self.wait_for_grant(id, index);
+        self.wait_for_commits(id);
         self.resume();
-    }
-
-    /// Returns the next index that a postponed request should wait for, or `None` if the request should continue now. A
-    /// signed token doesn't say which entry it depends on, so we check the token again whenever more entries are
-    /// applied, until the request's deadline.
-    fn still_waits_for(&mut self, id: u64) -> Option<LogIndex> {
-        let waiting = self.waiting.get(&id).filter(|_| self.shared.signs_tokens)?;
-        waiting.deadline.as_ref().filter(|(at, _)| *at > self.now)?;
-        let WaitFor::Grant(postponed) = &waiting.what else {
-            return None;
-        };
-        let context = match &postponed.call {
-            Some((_, context)) => context.clone(),
-            None => self.streams.get(&waiting.caller)?.context.clone(),
-        };
-        match self.identify(&context, false) {
-            Ok(Identity::GrantedAt(index)) => Some(index),
-            _ => None,
-        }
     }
 
     /// Continues the postponed requests whose entry has been applied or whose wait has timed out.
     pub(super) fn resume(&mut self) {
         while let Some(id) = self.granted.pop() {
-            if let Some(index) = self.still_waits_for(id) {
-                self.wait_for_grant(id, index);
-                continue;
-            }
             if let Some(WaitFor::CurrentUsers(_, read)) = self.waiting.get(&id).map(|it| &it.what)
                 && let Err(status) = read.check(&self.shared.raft_status, self.now)
             {

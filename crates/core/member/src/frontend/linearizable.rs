@@ -21,7 +21,7 @@ use budget::{Budget, Reservation};
 use bytes::Bytes;
 use mvcc::{View, Wait};
 use state_machine::Caller;
-use types::{LogIndex, Revision};
+use types::{LogIndex, MemberId, Revision};
 
 use super::encode::Header;
 use super::identity::{Identity, auth_of};
@@ -252,10 +252,7 @@ impl Frontend {
         if let Some(index) = index.filter(|index| self.views.peek().applied_index >= *index) {
             return self.read_applied(token, read, context, index);
         }
-        let deadline = match context.deadline {
-            Some(at) if at <= self.now + self.config.request_timeout => Frontend::client_deadline(context),
-            _ => Some((self.now + self.config.request_timeout, error::TIMEOUT)),
-        };
+        let deadline = Some(self.read_deadline(context.deadline));
         let id = self.wait(token, read.pending(context), deadline);
         self.wait_for_commits(id);
         Outcome::Pending
@@ -320,10 +317,31 @@ impl Frontend {
         counters.txns.add(u64::from(ranges > 1));
     }
 
-    /// Makes request `id` wait for the entry at `index`, which may grant its auth token. [`Frontend::resume`] then
-    /// continues the request.
-    pub(super) fn wait_for_grant(&mut self, id: u64, index: LogIndex) {
-        self.wait_for_index(BTreeSet::from([id]), index);
+    /// Gives a request whose time is up another timeout, if it only waits for this member to catch up and nothing
+    /// prevents that. In etcd, only the client limits that wait (v3_server.go, linearizableReadLoop).
+    pub(super) fn wait_longer(&mut self, id: u64) -> bool {
+        let client = match self.waiting.get(&id).map(|waiting| &waiting.what) {
+            Some(WaitFor::Read(read)) => read.deadline,
+            Some(WaitFor::Grant(_)) => None,
+            _ => return false,
+        };
+        let status = &self.shared.raft_status;
+        let is_catching_up = self.reads.index_of.contains_key(&id)
+            && status.leader() != MemberId::NONE
+            && !status.a_disk_is_full()
+            && self.shared.distrusts_data().is_none();
+        let may_wait = is_catching_up && client.is_none_or(|at| at > self.now);
+        if may_wait {
+            self.set_deadline(id, Some(self.read_deadline(client)));
+        }
+        may_wait
+    }
+
+    fn read_deadline(&self, client: Option<Instant>) -> (Instant, Status) {
+        let own = self.now + self.config.request_timeout;
+        client
+            .filter(|at| *at <= own)
+            .map_or((own, error::TIMEOUT), |at| (at, GIVEN_UP))
     }
 
     fn wait_for_index(&mut self, reads: BTreeSet<u64>, index: LogIndex) {
@@ -601,7 +619,12 @@ impl Frontend {
             match index {
                 Ok(index) => self.wait_for_index(in_flight.reads, index),
                 Err(status) => {
-                    (in_flight.reads.into_iter()).for_each(|id| self.finish(id, Err(status.clone())))
+                    for id in in_flight.reads {
+                        match self.waiting.get(&id).map(|waiting| &waiting.what) {
+                            Some(WaitFor::Grant(_)) => self.granted.push(id),
+                            _ => self.finish(id, Err(status.clone())),
+                        }
+                    }
                 }
             }
         }

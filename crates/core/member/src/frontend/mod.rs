@@ -694,6 +694,9 @@ impl Frontend {
                 break;
             }
             self.deadlines.pop_first();
+            if self.wait_longer(id) {
+                continue;
+            }
             match self.waiting.get(&id).map(|waiting| &waiting.what) {
                 // This request has timed out waiting for the entry that grants its auth token. Resume it for a last
                 // check, which refuses the request if the token is still unknown.

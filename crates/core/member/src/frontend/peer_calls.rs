@@ -92,7 +92,7 @@ impl Frontend {
             Identity::Known(caller) => self.authorize(Method::MemberPromote, &Bytes::new(), &caller),
             // This member hasn't applied the entry that grants the token yet. We refuse instead of waiting, because the
             // follower that forwarded the promotion will retry.
-            Identity::GrantedAt(_) => Err(error::INVALID_AUTH_TOKEN),
+            Identity::NotKnownYet => Err(error::INVALID_AUTH_TOKEN),
         }
     }
 

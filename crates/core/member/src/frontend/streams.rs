@@ -293,14 +293,14 @@ impl Frontend {
         let method = stream.method();
         let context = stream.context.clone();
         let caller = match self.identify(&context, waited) {
-            Ok(Identity::GrantedAt(index)) => {
+            Ok(Identity::NotKnownYet) => {
                 if let Some(stream) = self.streams.get_mut(&token) {
                     stream.is_held = true;
                 }
                 // Charge the memory budget for the postponed message, because it stays in memory until the wait ends,
                 // even if its stream closes.
                 let memory = context.memory.reserve(Purpose::Requests, message.len());
-                return self.postpone_message(token, memory.attach(message), index);
+                return self.postpone_message(token, memory.attach(message));
             }
             Ok(Identity::Known(caller)) => {
                 self.attribute_to(token, &caller);
@@ -535,6 +535,11 @@ impl Frontend {
             // expired in the meantime, fall back to the stream's last known user.
             let caller = match self.identify_in(&view, context.credentials.as_deref(), true) {
                 Ok(Identity::Known(caller)) if !caller.user.is_empty() => caller,
+                _ if auth.has_replaced(&known) => {
+                    self.hub
+                        .cancel_unless(token, &view, |_, _| Err(error::PERMISSION_DENIED));
+                    continue;
+                }
                 _ => known,
             };
             // Even a client with a password had no token until now. It only fetches one for a new stream.

@@ -55,6 +55,8 @@ pub struct Auth {
     revision: u64,
     users: BTreeMap<Bytes, Arc<CachedUser>>,
     roles: BTreeMap<Bytes, Arc<Role>>,
+    /// For each user that was added since the data file was opened, the auth revision just before.
+    added_at: BTreeMap<Bytes, u64>,
 }
 
 /// A user, with a cache of the key ranges that its roles permit. The cache is filled on first use, and discarded when
@@ -132,7 +134,14 @@ impl Auth {
     /// Whether a login that was valid in this state would have outlasted the changes that have led to `later`.
     pub fn keeps_login(&self, user: &[u8], later: &Auth) -> bool {
         let password = |auth: &Auth| auth.users.get(user).map(|known| known.user.password.clone());
-        self.enabled == later.enabled && password(self) == password(later)
+        // Hashes can differ without a change, because each member of etcd 3.4 chose its own salt.
+        self.enabled == later.enabled
+            && (self.revision == later.revision || password(self) == password(later))
+    }
+
+    /// Whether the caller's user is known to have been deleted since it was identified, and its name given to another.
+    pub fn has_replaced(&self, caller: &crate::entry::Caller) -> bool {
+        (self.added_at.get(&caller.user)).is_some_and(|added| *added >= caller.revision)
     }
 
     /// Whether a user exists and can log in only with a certificate.
@@ -249,6 +258,7 @@ impl Auth {
             roles: Vec::new(),
             options: Some(options),
         };
+        self.added_at.insert(request.name, self.revision);
         self.put_user(user, backend);
         Ok(())
     }
@@ -258,6 +268,7 @@ impl Auth {
             return Err(error::INVALID_AUTH_MGMT);
         }
         self.users.remove(name).ok_or(error::USER_NOT_FOUND)?;
+        self.added_at.remove(name);
         backend.delete(schema::AUTH_USERS, name);
         Ok(())
     }

@@ -564,7 +564,7 @@ impl Opened {
             reads: Pool::start("read", READ_THREADS)?,
             large_reads: Pool::start_in_background("large-read", fronts.div_ceil(2).max(2))?,
             long: Pool::start("long", LONG_THREADS)?,
-            passwords: Pool::start("password", fronts.div_ceil(2))?,
+            passwords: Pool::start("password", fronts)?,
         };
         let driver = Driver::start(self.member, mailboxes.clone(), options)?;
         announce_serving(&config, &log, &shared);

@@ -456,6 +456,7 @@ fn a_long_read_is_refused_if_users_change_during_it() {
 fn a_request_waits_for_the_entry_that_grants_its_token() {
     let (mut rig, _) = locked();
     let next = format!("new.{}", rig.index);
+    rig.shared.raft_status.set_committed(rig.index + 1);
     let outcome = rig.call_with(1, Method::Range, &range("a", ""), with_token(&next));
     assert_eq!(outcome, Outcome::Pending);
     rig.front
@@ -466,6 +467,7 @@ fn a_request_waits_for_the_entry_that_grants_its_token() {
         ..Default::default()
     };
     rig.watch(2, watch);
+    rig.pass(Duration::from_secs(30));
     assert!(!rig.front.stream_is_ready(Token(2)));
     rig.shared.tokens.grant("a".into(), next, rig.now);
     rig.apply(|_| ());
@@ -482,6 +484,7 @@ fn a_request_waits_for_the_entry_that_grants_its_token() {
 fn a_half_close_does_not_overtake_a_message_that_waits_for_its_token() {
     let (mut rig, _) = locked();
     let next = format!("new.{}", rig.index);
+    rig.shared.raft_status.set_committed(rig.index + 1);
     let requests: [(u64, Method, Bytes); 3] = [
         (1, Method::RangeStream, range("a", "").encode_to_vec().into()),
         (2, Method::Snapshot, Bytes::new()),
@@ -538,13 +541,12 @@ fn an_invalid_request_is_refused_before_its_user_is_checked() {
 }
 
 #[test]
-fn an_unknown_token_is_refused_after_an_election_timeout() {
+fn an_unknown_token_is_refused_by_a_member_that_has_caught_up() {
     let (mut rig, _) = locked();
     for (token, index) in (1..).zip([rig.index, LogIndex::MAX]) {
         let context = with_token(&format!("new.{index}"));
         let outcome = rig.call_with(token, Method::Range, &range("a", ""), context);
         assert_eq!(outcome, Outcome::Pending);
-        rig.pass(Duration::from_secs(2));
         assert_eq!(rig.reply(token), Some(Err(error::INVALID_AUTH_TOKEN)));
     }
 }
@@ -915,6 +917,34 @@ fn watchers_are_cancelled_when_their_user_loses_the_permission() {
     assert_eq!(summary(&rig.responses(2)), expected);
 }
 
+#[test]
+fn a_watcher_does_not_pass_to_a_new_user_of_the_same_name() {
+    let (mut rig, mut users) = locked();
+    (rig.front
+        .stream_open(Token(1), Method::Watch, with_token("x.0"), rig.now))
+    .unwrap();
+    rig.watch(1, watch_of("a", ""));
+    rig.responses(1);
+    let added = pb::AuthUserAddRequest {
+        name: "a".into(),
+        ..Default::default()
+    };
+    let granted = pb::AuthUserGrantRoleRequest {
+        user: "a".into(),
+        role: "r".into(),
+    };
+    users.change(|request| request.auth_user_delete = Some(pb::AuthUserDeleteRequest { name: "a".into() }));
+    users.change(|request| request.auth_user_add = Some(added));
+    users.change(|request| request.auth_user_grant_role = Some(granted));
+    rig.shared.tokens.revoke(Some(&"a".into()));
+    rig.set_auth(&users);
+    rig.put("a", "secret");
+    assert_eq!(
+        summary(&rig.responses(1)),
+        [(0, &*error::PERMISSION_DENIED.to_string(), 0)]
+    );
+}
+
 /// A frontend is told about views one at a time, but new requests read the newest view straight away. A watcher can
 /// therefore have been created from a newer view than the one that the frontend is currently handling.
 #[test]
@@ -1176,6 +1206,7 @@ fn a_signed_token_with_a_future_revision_counts_only_if_the_member_reaches_it() 
     users.enable();
     rig.set_auth(&users);
     let next = users.auth().revision() + 1;
+    rig.shared.raft_status.set_committed(rig.index + 2);
     let token = |revision| with_token(&format!("signed root {revision}"));
     for (call, method) in [(1, Method::Range), (2, Method::Put), (3, Method::Status)] {
         let key = pb::PutRequest {
@@ -1196,7 +1227,6 @@ fn a_signed_token_with_a_future_revision_counts_only_if_the_member_reaches_it() 
     users.permit("d", "");
     rig.set_auth(&users);
     assert!(rig.reply(4).unwrap().is_ok());
-    rig.pass(Duration::from_secs(1));
     for call in 1..=3 {
         assert_eq!(rig.reply(call), Some(Err(error::AUTH_OLD_REVISION)), "{call}");
     }
@@ -1217,7 +1247,7 @@ fn a_signed_token_is_bound_to_its_cluster_and_its_password() {
         }
     };
     assert_eq!(status(&mut rig, 1, b"#pw"), Err(error::INVALID_AUTH_TOKEN));
-    assert_eq!(status(&mut rig, 0, b"#other"), Err(error::INVALID_AUTH_TOKEN));
+    assert_eq!(status(&mut rig, 0, b"#salted by another etcd 3.4"), Ok(()));
     // As in etcd, an unrelated auth change leaves the token valid for requests that involve no keys.
     users.permit("d", "");
     rig.set_auth(&users);

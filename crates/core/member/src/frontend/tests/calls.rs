@@ -349,6 +349,7 @@ fn a_lone_voter_serves_linearizable_reads_without_a_read_index_request() {
         txn.put(b"k", b"2", LeaseId::NONE);
     });
     assert_eq!(rig.call(2, Method::Range, &get("k")), Outcome::Pending);
+    rig.pass(Duration::from_secs(30));
     assert_eq!(rig.reply(2), None);
     assert!(rig.shared.wants_views(0));
     let mut serializable = get("k");

@@ -136,6 +136,10 @@ pub struct RaftStage {
     /// The last term whose leader we know to have been Mainstay, which asks a quorum before it renews a lease.
     mainstay_term: Option<Term>,
     silence: Option<Silence>,
+    /// When this stage last ran.
+    ran_at: Option<Instant>,
+    /// Until when a leader that was paused holds proposals back.
+    wary_until: Instant,
     wal_full: bool,
     file_full: bool,
     overloaded: bool,
@@ -224,6 +228,8 @@ impl RaftStage {
             silence: config
                 .notices_silence
                 .then(|| Silence::new(config.election_timeout())),
+            ran_at: None,
+            wary_until: Instant::default(),
             wal_full: false,
             file_full: false,
             overloaded: false,
@@ -241,6 +247,7 @@ impl RaftStage {
     /// time has passed.
     pub fn handle(&mut self, inputs: &mut Vec<ToRaft>, now: Instant, router: &dyn Router) {
         let last_index = self.raft.last_index();
+        self.hold_after_pause(now);
         self.unapplied.note_applied(self.shared.applied());
         self.raft.set_announcing(!self.gathering.are_commits_fast(now));
         self.raft.set_disk_slow(!self.is_wal_fit(self.tick / 4, now));
@@ -263,6 +270,21 @@ impl RaftStage {
         self.leader_check.send_acknowledgements(router);
         self.compact(now);
         self.finish_stop(router);
+    }
+
+    /// A leader that wakes up after an election timeout has probably been replaced, so it gives the news one tick to
+    /// arrive. If it appended its clients' writes first and then needed a snapshot, it couldn't tell what became of them.
+    fn hold_after_pause(&mut self, now: Instant) {
+        let timeout = self.tick * self.election_ticks as u32;
+        if self
+            .ran_at
+            .replace(now)
+            .is_some_and(|before| now > before + timeout)
+            && !self.raft.is_lone_voter()
+        {
+            self.wary_until = now + self.tick;
+        }
+        self.proposals.is_held = now < self.wary_until && self.leads();
     }
 
     /// Whether proposals are being held back for batching. The simulator counts how often this happens.

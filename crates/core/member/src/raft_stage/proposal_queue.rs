@@ -53,6 +53,8 @@ pub(super) struct ProposalQueue {
     /// The IDs that were withdrawn since `propose_new` last ran. A closed connection can withdraw thousands at once.
     withdrawn: BTreeSet<u64>,
     uncommitted: Uncommitted,
+    /// While this is set, raft is offered nothing.
+    pub(super) is_held: bool,
 }
 
 impl ProposalQueue {
@@ -66,6 +68,7 @@ impl ProposalQueue {
             has_new: false,
             withdrawn: BTreeSet::new(),
             uncommitted: Uncommitted::new(patience),
+            is_held: false,
         }
     }
 
@@ -153,7 +156,7 @@ impl ProposalQueue {
 
     /// Offers the proposals to raft in their order, and returns whether it has accepted any.
     pub(super) fn propose(&mut self, raft: &mut Raft) -> bool {
-        if self.queue.is_empty() || raft.soft_state().leader == MemberId::NONE {
+        if self.queue.is_empty() || self.is_held || raft.soft_state().leader == MemberId::NONE {
             return false;
         }
         let mut accepted = 0;

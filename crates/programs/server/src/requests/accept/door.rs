@@ -16,10 +16,8 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use types::MemberId;
 
-/// How often a waiting client's connection checks whether it may come in.
-const KNOCK_EVERY: Duration = Duration::from_millis(50);
-/// How often we look at the disk's state.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often we check whether the door should be open.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// Admits the HTTP/2 clients of one front thread.
 pub(super) struct Door {
@@ -43,16 +41,13 @@ impl Door {
     /// A member that still leads has found nobody better, so its clients stay for their reads and for the explanation.
     async fn follow_disk(self: Rc<Self>) {
         let status = &self.shared.raft_status;
-        let mut was_full_follower = false;
         loop {
             sleep(LOOK_EVERY).await;
             let follows = ![MemberId::NONE, self.shared.member_id].contains(&status.leader());
-            let is_full_follower = follows && status.a_disk_is_full();
-            let must_shut = was_full_follower && is_full_follower;
+            let must_shut = follows && status.a_disk_is_full();
             if !self.is_shut.replace(must_shut) && must_shut {
                 self.has_shut.notify_waiters();
             }
-            was_full_follower = is_full_follower;
         }
     }
 
@@ -70,7 +65,7 @@ impl Door {
     pub(super) async fn greet(&self, socket: &mut Socket) -> std::io::Result<Protocol> {
         let protocol = socket.detect_protocol().await?;
         while protocol == Protocol::Http2 && !self.is_open() {
-            if let Ok(request) = timeout(KNOCK_EVERY, socket.wait_for_request()).await {
+            if let Ok(request) = timeout(LOOK_EVERY, socket.wait_for_request()).await {
                 return request.map(|()| protocol);
             }
         }

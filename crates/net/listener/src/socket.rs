@@ -134,17 +134,12 @@ impl Socket {
         }
     }
 
-    /// Whether the client may be a proxy that shows its certificate on behalf of strangers. With etcd, that is safe as long as
-    /// gRPC can't pass through it, because it only speaks HTTP/1 or the port has no gRPC. Our own commands name another protocol.
-    pub fn may_lend_certificate(&self, port_has_grpc: bool) -> bool {
+    /// Whether the TLS handshake shows that this connection could carry gRPC, or comes from one of our own commands. Any
+    /// other may come from a proxy that lets strangers in, which is safe with etcd.
+    pub fn is_direct(&self, port_has_grpc: bool) -> bool {
         let Socket::Tls(tls) = self else { return false };
-        let (_, session) = tls.stream.stream.get_ref();
-        let lacks_grpc = match session.alpn_protocol() {
-            None | Some(b"http/1.1") => true,
-            Some(b"h2") => !port_has_grpc,
-            Some(_) => false,
-        };
-        session.peer_certificates().is_some() && lacks_grpc
+        let protocol = tls.stream.stream.get_ref().1.alpn_protocol();
+        protocol == Some(tls::OWN_HTTP1.as_bytes()) || (port_has_grpc && protocol == Some(b"h2"))
     }
 
     /// Reads until the first bytes show the client's protocol.

@@ -118,6 +118,7 @@ fn only_listeners_that_serve_keys_serve_the_console() {
     for (listener, flag, expected) in [
         ("client-http", "--console=read-only", 200),
         ("client-http", "--enable-grpc-gateway=false", 404),
+        ("client", "--enable-grpc-gateway=false", 404),
         ("client", "--console=off", 404),
         ("metrics", "--console=read-only", 404),
         ("peer", "--console=read-only", 404),

@@ -355,9 +355,11 @@ impl<'a> Context<'a> {
                 "This request is not allowed to change anything.",
             ));
         }
-        let response = self
-            .member
-            .call(self.user(), method, request.encode_to_vec().into())?;
+        let response = self.member.call(
+            self.user().or(self.connection.common_name.clone()),
+            method,
+            request.encode_to_vec().into(),
+        )?;
         R::decode(response)
             .map_err(|error| Error::new(Kind::Internal, "The response is malformed.").with_detail(error))
     }

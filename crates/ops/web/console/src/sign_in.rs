@@ -46,6 +46,14 @@ pub(crate) fn sign_in(context: &Context<'_>, _: SignIn) -> Result<Value, Error> 
         return Ok(describe(context, None, None));
     }
     if !is_password_allowed(context) {
+        // A wrong password is in the audit log already.
+        if let Some(Login::Password { user, hash: Ok(_) }) = &context.connection.login {
+            audit_sign_in(
+                context,
+                user,
+                audit::Outcome::Refused("the connection is not encrypted"),
+            );
+        }
         return Err(Error::new(
             Kind::Denied,
             "This connection is not encrypted, so it is not safe for a password. Use HTTPS or an SSH tunnel, or start \
@@ -119,16 +127,7 @@ fn accept_password(context: &Context<'_>) -> Result<(Arc<str>, Bytes), Error> {
             if context.auth.password_hash(user.as_bytes()).as_ref() == Ok(hash) && issues_tokens(context) =>
         {
             log(LogLine::info("console sign-in"));
-            let login = AuthenticateRequest {
-                name: name.to_owned(),
-                ..Default::default()
-            };
-            context.audit(
-                "ConsoleSignIn",
-                api::method::Method::Authenticate,
-                &login,
-                audit::Outcome::Done(&[]),
-            );
+            audit_sign_in(context, name, audit::Outcome::Done(&[]));
             Ok((user.clone(), hash.clone()))
         }
         _ => {
@@ -136,6 +135,19 @@ fn accept_password(context: &Context<'_>) -> Result<(Arc<str>, Bytes), Error> {
             Err(incorrect())
         }
     }
+}
+
+fn audit_sign_in(context: &Context<'_>, name: &str, outcome: audit::Outcome<'_>) {
+    let login = AuthenticateRequest {
+        name: name.to_owned(),
+        ..Default::default()
+    };
+    context.audit(
+        "ConsoleSignIn",
+        api::method::Method::Authenticate,
+        &login,
+        outcome,
+    );
 }
 
 /// `Authenticate` refuses every password if this member's `--auth-token` can't issue tokens.

@@ -244,7 +244,7 @@ impl Session<'_> {
         let Ok(response) = serde_json::from_str::<Value>(&page.body) else {
             let endpoint = self.config.endpoints.concat();
             let text = format!(
-                "{endpoint} has no console: top needs a member that runs Mainstay without --console=off"
+                "{endpoint} has no console: top needs a member that runs Mainstay without --console=off, and either TLS or the JSON gateway"
             );
             return Err(Failure::new(EXIT_ERROR, text));
         };

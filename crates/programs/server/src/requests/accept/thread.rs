@@ -196,15 +196,13 @@ async fn serve_socket(
     // Like etcd, ignore the name in a certificate if clients are not required to have one.
     let requires_certificate = front.common.config.client_tls.client_cert_auth;
     let common_name = socket.common_name().filter(|_| requires_certificate);
-    // With the JSON gateway off, a `--listen-client-http-urls` listener gives no access to keys. The console would
-    // provide such access, so it must be off on that listener too, and likewise behind an HTTP/1 proxy.
-    let is_certificate_own = !socket.may_lend_certificate(matches!(kind, ListenerKind::Client { .. }));
-    let serves_keys =
-        (kind != ListenerKind::ClientHttp && is_certificate_own) || front.common.config.enable_grpc_gateway;
+    // The console must give a connection no more than gRPC or the JSON gateway would.
+    let is_direct = socket.is_direct(matches!(kind, ListenerKind::Client { .. }));
+    let serves_keys = is_direct || front.common.config.enable_grpc_gateway;
     let routes = HttpRoutes::Client {
         tls,
         common_name: common_name.clone().filter(|name| !name.is_empty()),
-        is_certificate_own,
+        is_direct,
         has_console: serves_keys && front.common.config.console.mode != config::ConsoleMode::Off,
         client: remote.map(|remote| remote.ip()),
     };

@@ -169,7 +169,7 @@ mod tests {
         let policy = |grpc, http: bool, tls| ConnectionPolicy {
             grpc,
             http: http.then_some(HttpRoutes::Client {
-                is_certificate_own: true,
+                is_direct: true,
                 tls,
                 common_name: None,
                 has_console: false,

@@ -69,8 +69,8 @@ pub enum HttpRoutes {
         /// ignores it.
         common_name: Option<Arc<str>>,
         has_console: bool,
-        /// Whether the console may use the certificate. See [`listener::Socket::may_lend_certificate`].
-        is_certificate_own: bool,
+        /// Whether the console may use the certificate. See [`listener::Socket::is_direct`].
+        is_direct: bool,
         /// The client's address; `None` on a unix socket.
         client: Option<IpAddr>,
     },
@@ -176,7 +176,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
         // CORS headers that `guarded` adds.
         HttpRoutes::Client {
             has_console: true,
-            is_certificate_own,
+            is_direct,
             tls,
             common_name,
             client,
@@ -184,7 +184,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
             let connection = ::console::Connection {
                 tls,
                 address: client,
-                common_name: common_name.filter(|_| is_certificate_own),
+                common_name: common_name.filter(|_| is_direct),
                 memory: memory.clone(),
                 login: None,
             };

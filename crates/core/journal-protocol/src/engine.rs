@@ -132,8 +132,10 @@ pub enum ErrorKind {
     TimedOut,
     /// Waiting won't help, as with a wrong password or a missing journal.
     Misconfigured,
-    /// A snapshot is incomplete or has the wrong checksum, or the log lacks rows that a starting member has.
+    /// A snapshot is incomplete or has the wrong checksum.
     Damaged,
+    /// The log lacks rows that a starting member has, and doesn't list that member.
+    LacksWrites,
 }
 
 impl Error {

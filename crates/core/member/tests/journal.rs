@@ -881,7 +881,7 @@ fn a_member_that_has_run_on_a_copy_of_the_database_cannot_halt_the_original() {
     copy.wait(1);
     let started = cluster.start(copy.kill(0));
     assert!(matches!(started, Err(Error::Journal(error))
-        if error.kind == ErrorKind::Damaged && error.message.contains("doesn't list this member")));
+        if error.kind == ErrorKind::LacksWrites));
     cluster.call(0, put("k", "v")).unwrap();
 }
 

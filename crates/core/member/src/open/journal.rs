@@ -227,7 +227,7 @@ fn refuse_stranger(journal: &Description, predecessor: MemberId, config: &Config
         config.db_path().display()
     );
     Err(Error::Journal(journal_protocol::Error::new(
-        ErrorKind::Damaged,
+        ErrorKind::LacksWrites,
         message,
     )))
 }

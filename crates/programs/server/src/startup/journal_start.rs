@@ -143,13 +143,15 @@ pub fn open(
                     warned_at = Some(Instant::now());
                     log.warn("waiting for the journal").error(&error).emit();
                 }
-                // Loading a damaged snapshot again is expensive, and only helps once a newer one has been stored.
-                thread::sleep(if error.kind == ErrorKind::Damaged {
-                    // A new connection may lead to a newer primary.
-                    engine = journal::Postgres::new(settings).map_err(Error::Journal)?;
-                    WARN_EVERY
-                } else {
-                    retry_pause(starting.began.elapsed())
+                thread::sleep(match error.kind {
+                    // Loading a damaged snapshot again is expensive, and only helps once a newer one has been stored.
+                    ErrorKind::Damaged => WARN_EVERY,
+                    // A new connection may lead to a newer primary, but each attempt reads the whole data file.
+                    ErrorKind::LacksWrites => {
+                        engine = journal::Postgres::new(settings).map_err(Error::Journal)?;
+                        starting.began.elapsed().min(2 * WARN_EVERY)
+                    }
+                    _ => retry_pause(starting.began.elapsed()),
                 });
             }
             Err(Error::Io { path, source }) if aside::lacks_room(&source) => {

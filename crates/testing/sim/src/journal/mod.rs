@@ -341,6 +341,12 @@ impl World {
                 self.tick(node_index);
                 self.process_output(node_index);
             }
+            Err(Error::Journal(error))
+                if error.kind == journal_protocol::ErrorKind::LacksWrites
+                    && !self.processes[node_index].has_stale_start =>
+            {
+                self.fail(format!("the primary takes m{node_index} for a stranger: {error}"));
+            }
             Err(error) if matches!(error, Error::Journal(_)) || error.to_string().contains(NO_SPACE) => {
                 self.log(format!("m{node_index} will try to start again: {error}"));
                 self.start_within(node_index, 400..600);

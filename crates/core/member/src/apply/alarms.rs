@@ -35,6 +35,8 @@ pub(super) struct AlarmChecks {
     space_since: Option<Instant>,
     /// Alarms that came with a restored snapshot. They describe the old cluster, even if the member IDs are the same.
     inherited: Vec<AlarmMember>,
+    /// The newest compaction from before this member had caught up.
+    backlog: types::Revision,
 }
 
 impl AlarmChecks {
@@ -45,6 +47,7 @@ impl AlarmChecks {
         AlarmChecks {
             check_at: None,
             space_since: None,
+            backlog: machine.store().compact_revision(),
             inherited: raised(machine).filter(|_| is_restored).collect(),
         }
     }
@@ -72,9 +75,12 @@ impl ApplyStage {
         let is_current = self.readiness.has_caught_up && !is_compacting && !self.shared.is_outvoted();
         let counters = &self.shared.counters;
         counters.is_compacting.set(is_compacting.into());
-        if !self.readiness.has_caught_up || !is_compacting {
-            counters.is_compacting_backlog.set(is_compacting.into());
+        let store = self.replica.machine.store();
+        if !self.readiness.has_caught_up {
+            self.alarms.backlog = store.compact_revision();
         }
+        let oldest = (store.compactions().front().copied()).unwrap_or(store.compact_revision());
+        (counters.is_compacting_backlog).set((is_compacting && oldest <= self.alarms.backlog).into());
         self.replica.machine.set_quota(match is_current {
             true => Quota::of_member(self.shared.member_id, self.config.quota_backend_bytes),
             false => Quota::UNLIMITED,

@@ -132,15 +132,8 @@ fn no_space(cluster: &Cluster, name: &str, member: Option<&Member>) -> Finding {
             "discards old revisions. If that doesn't free enough, delete some keys and run 'doctor' again",
         ),
     };
-    let may_run_etcd = cluster
-        .members
-        .iter()
-        .any(|member| member.is_mainstay() != Some(true));
-    let defragmented = match may_run_etcd {
-        true => compacted.run("etcdctl defrag --cluster", "shrinks the data files"),
-        false => compacted,
-    };
-    defragmented
+    compacted
+        .run("etcdctl defrag --cluster", "shrinks the data files")
         .run("etcdctl alarm disarm", "once there is space again")
         .advise(PREVENT)
 }

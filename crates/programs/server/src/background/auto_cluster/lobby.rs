@@ -107,7 +107,10 @@ impl TargetWatcher {
                 Ok(_) => Backups::Present,
                 Err(error) => Backups::Unknown(error.to_string()),
             };
-            self.listing = Some((thread::Builder::new().spawn(list).ok()?, Instant::now()));
+            match thread::Builder::new().spawn(list) {
+                Ok(thread) => self.listing = Some((thread, Instant::now())),
+                Err(error) => return Some(Backups::Unknown(error.to_string())),
+            }
             self.is_outdated = false;
             return None;
         };

@@ -48,8 +48,8 @@ pub struct Pool {
     config: Arc<Config>,
     tls: Option<Arc<ClientSide>>,
     endpoints: Mutex<Arc<[Arc<Endpoint>]>>,
-    /// Counts calls, to rotate the endpoint that is tried first.
-    calls: AtomicUsize,
+    /// Counts each lane's calls, to rotate the endpoint that is tried first.
+    calls: [AtomicUsize; 3],
     /// Wakes the calls that wait for any connection.
     dialed: Arc<tokio::sync::Notify>,
 }
@@ -75,7 +75,7 @@ impl Pool {
             config: Arc::new(config),
             tls,
             endpoints: Mutex::new(endpoints),
-            calls: AtomicUsize::new(0),
+            calls: Default::default(),
             dialed: Arc::default(),
         })
     }
@@ -112,7 +112,7 @@ impl Pool {
     }
 
     async fn open(&self, lane: Lane, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
-        let first = self.calls.fetch_add(1, Ordering::Relaxed);
+        let first = self.calls[lane as usize].fetch_add(1, Ordering::Relaxed);
         let is_probe = metadata.contains(&REQUIRE_LEADER) || method == Method::Status.path();
         let began = Instant::now();
         loop {

@@ -183,12 +183,19 @@ fn serve(program: &str, args: &[String]) -> ExitCode {
     for signal in [SIGUSR1, SIGUSR2, SIGALRM, SIGXFSZ] {
         signal_hook::flag::register(signal, Arc::default()).expect("these signals may have a handler");
     }
-    match args.first().map(String::as_str) {
-        Some("gateway") => return proxy::gateway::run(program, args),
-        Some("grpc-proxy") => return proxy::grpc::run(program, args),
-        _ => {}
+    let run_proxy = match args.first().map(String::as_str) {
+        Some("gateway") => proxy::gateway::run,
+        Some("grpc-proxy") => proxy::grpc::run,
+        _ => return server::run(program, args, &environment()),
+    };
+    // The first process of a container only receives the signals that it handles.
+    if std::process::id() == 1 {
+        for signal in [signal_hook::consts::SIGTERM, signal_hook::consts::SIGINT] {
+            signal_hook::flag::register_conditional_shutdown(signal, 0, Arc::new(true.into()))
+                .expect("these signals may have a handler");
+        }
     }
-    server::run(program, args, &environment())
+    run_proxy(program, args)
 }
 
 /// The environment variables, with U+FFFD in place of invalid Unicode.

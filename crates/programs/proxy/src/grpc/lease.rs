@@ -4,6 +4,9 @@
 //! Renewals are never merged, even for the same lease. A client counts the TTL from the moment it sent its own request,
 //! so answering it with an earlier renewal would make it overestimate how long the lease lasts.
 
+use std::collections::VecDeque;
+use std::time::Duration;
+
 use api::error::{Code, REQUEST_TOO_MANY_REQUESTS, Status};
 use api::etcdserverpb::LeaseKeepAliveRequest;
 use api::method::Method;
@@ -20,7 +23,11 @@ const IN_FLIGHT_MAX: usize = 128;
 
 const ENDED: Status = Status::new(Code::Unavailable, "the member has ended the call");
 
-/// Serves a client's `LeaseKeepAlive` call. The client only notices the loss of a member if it is waiting for a renewal.
+/// How often in a row we send renewals again, and the pause before each time. Together they outlast an election.
+const RETRIES_MAX: usize = 100;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Serves a client's `LeaseKeepAlive` call. If a member fails or has no leader, its unanswered renewals go to the next.
 pub async fn serve(
     members: &Members,
     mut requests: Requests,
@@ -29,32 +36,80 @@ pub async fn serve(
 ) -> Result<(), Status> {
     let memory = caller.memory.try_reserve(Purpose::Requests, STREAM_BYTES);
     let _memory = memory.map_err(|_| REQUEST_TOO_MANY_REQUESTS)?;
+    // A client that requires a leader wants to hear soon that no member has one.
+    let retries_max = if caller.requires_leader {
+        members.endpoints().len()
+    } else {
+        RETRIES_MAX
+    };
+    let caller = Caller {
+        requires_leader: true,
+        ..caller.clone()
+    };
     while let Some(first) = requests.next::<LeaseKeepAliveRequest>(outbox).await? {
-        let mut stream = members.duplex(Method::LeaseKeepAlive.path(), caller).await?;
-        stream.send(&first)?;
-        let mut in_flight = 1;
+        let mut renewals = Renewals {
+            unanswered: VecDeque::from([first]),
+            retries: 0,
+        };
+        loop {
+            let attempt = async {
+                let stream = members.duplex(Method::LeaseKeepAlive.path(), &caller).await?;
+                renewals.forward(stream, &mut requests, outbox).await
+            };
+            match attempt.await {
+                Err(status) if status.code == Code::Unavailable && renewals.retries < retries_max => {
+                    renewals.retries += 1;
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+                ended => break ended?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// One client's renewals in flight.
+struct Renewals {
+    unanswered: VecDeque<LeaseKeepAliveRequest>,
+    /// How many streams have failed since the last answer.
+    retries: usize,
+}
+
+impl Renewals {
+    /// Forwards renewals until the client or the member ends its stream, which is only an error while some are unanswered.
+    async fn forward(
+        &mut self,
+        mut stream: client::Stream,
+        requests: &mut Requests,
+        outbox: &Outbox,
+    ) -> Result<(), Status> {
+        for request in &self.unanswered {
+            stream.send(request)?;
+        }
         let mut has_more = true;
-        while has_more || in_flight > 0 {
+        while has_more || !self.unanswered.is_empty() {
+            let has_room = self.unanswered.len() < IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
                 response = stream.next() => {
-                    if in_flight == 0 {
+                    if self.unanswered.is_empty() {
                         break;
                     }
-                    in_flight -= 1;
                     outbox.push(Piece::new(response?.ok_or(ENDED)?));
+                    self.unanswered.pop_front();
+                    self.retries = 0;
                 }
-                request = requests.next::<LeaseKeepAliveRequest>(outbox), if has_more && in_flight < IN_FLIGHT_MAX => {
+                request = requests.next::<LeaseKeepAliveRequest>(outbox), if has_more && has_room => {
                     match request? {
                         Some(request) => {
+                            self.unanswered.push_back(request);
                             stream.send(&request)?;
-                            in_flight += 1;
                         }
                         None => has_more = false,
                     }
                 }
             }
         }
+        Ok(())
     }
-    Ok(())
 }

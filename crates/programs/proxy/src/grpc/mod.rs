@@ -60,8 +60,8 @@ use self::services::Services;
 use self::store::Store;
 use self::watch::Watches;
 
-/// Timeout for connecting to a member.
-const DIAL_MAX: Duration = Duration::from_secs(5);
+/// Timeout for connecting to a member, which includes a DNS lookup (grpc-go: minConnectTimeout).
+const DIAL_MAX: Duration = Duration::from_secs(20);
 
 /// The command line, for help and shell completion.
 pub fn command() -> clap::Command {

@@ -42,7 +42,7 @@ pub fn listener(info: &Info, log: &Log) -> Result<ListenerTls, String> {
     Ok(ListenerTls {
         side: server_side(info, log)?,
         plain_too: false,
-        check_san: true,
+        check_san: false,
         rejected: "rejected connection on client endpoint",
     })
 }

@@ -235,7 +235,7 @@ impl Watches {
                 ..caller.clone()
             };
             match self.store.request(Method::Range, &read, &caller).await {
-                Err(status) if attempts > 0 && status.message == NO_LEADER.message => attempts -= 1,
+                Err(status) if attempts > 0 && status.code == Code::Unavailable => attempts -= 1,
                 result => return result.map(|found: RangeResponse| found.header.unwrap_or_default()),
             }
         }

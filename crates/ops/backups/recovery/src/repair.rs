@@ -90,6 +90,10 @@ pub struct Request {
 
 /// The copies outside the member's own directory. Files must be synced, and lie in the directory of the data file.
 pub trait Sources {
+    /// The members that answer at once. They are asked first, so that dead ones don't use up the time.
+    fn responsive(&mut self, _members: &[Member]) -> BTreeSet<MemberId> {
+        BTreeSet::new()
+    }
     /// Asks a member whether its data file is known to be good, and for its [`offer`].
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle>;
     /// Gets a copy of that member's data file.
@@ -505,6 +509,8 @@ impl<'a> Repair<'a> {
                 return Ok(GoodCopy::new(path.display(), &path));
             }
         }
+        let responsive = sources.responsive(&self.others);
+        self.others.sort_by_key(|member| !responsive.contains(&member.id));
         for member in &self.others {
             match self.fetch(member, sources) {
                 Ok(path) => return Ok(GoodCopy::new(format!("the member {}", label(member)), &path)),

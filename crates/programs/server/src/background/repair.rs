@@ -47,8 +47,8 @@ const START_EXTENSION: Duration = PAUSE_MAX.saturating_mul(4);
 const RESPONSE_CHARS_MAX: usize = 200;
 /// A cluster that has committed nothing for this long has no quorum to lose. It may be waiting for our snapshot.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// How long a running member waits before it downloads its backups for another trial.
-const TRIAL_PAUSE: Duration = Duration::from_secs(3600);
+/// How long a running member waits at most before it downloads its backups for another trial. The pause doubles each time.
+const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// How long a member stays in its cluster after it has left for a repair in vain.
 const REST: Duration = Duration::from_secs(60);
 /// During a copy, we ask the source this often whether its cluster still has a leader.
@@ -305,20 +305,21 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     if shared.availability() != Availability::Available {
         return passing("the cluster isn't available");
     }
+    // The damaged file is kept. A member that still serves must not trade that for a full disk.
+    let files = if shared.is_sidelined() || is_stuck { 1 } else { 2 };
     let host = doctor_host::of_directories(&config.data_dir, None);
     if host
         .file_systems
         .iter()
-        .any(|disk| disk.free_bytes.part < disk.data_file_bytes)
+        .any(|disk| disk.free_bytes.part < files * disk.data_file_bytes)
     {
-        return passing("the disk has no room for a second data file");
+        return passing("the disk has no room for a second data file, and for its growth");
     }
     if shared.journal.is_some() {
         return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
     }
-    // `check_source` fills these in again as it asks the other members (see `Others::call`).
+    // `check_source` fills this in again as it asks the other members (see `Others::call`).
     others.answering.clear();
-    others.one_is_repairing = false;
     // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.
     if is_stuck || is_dispensable(shared, |_| true) {
         let rows = common.views.load().db.clone();
@@ -329,9 +330,7 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
             return source;
         }
     }
-    if others.one_is_repairing {
-        passing("another member is being repaired")
-    } else if !is_stuck && !is_dispensable(shared, |id| others.answering.contains(id)) {
+    if !is_stuck && !is_dispensable(shared, |id| others.answering.contains(id)) {
         passing("the cluster would lose its quorum")
     } else {
         Ok(())
@@ -384,9 +383,9 @@ struct Others<'a> {
     may_return: bool,
     /// The members that have answered, and can store new entries.
     answering: Vec<MemberId>,
-    one_is_repairing: bool,
-    /// When the running member last downloaded the backups, and what to say until it may do so again.
+    /// When the running member may download the backups again, and what to say until then.
     trial: Option<(Instant, Obstacle)>,
+    trial_pause: Duration,
     /// See [`reads_again`].
     recheck: bbolt::Scrub,
 }
@@ -403,8 +402,8 @@ impl<'a> Others<'a> {
             answers_by: None,
             may_return: false,
             answering: Vec::new(),
-            one_is_repairing: false,
             trial: None,
+            trial_pause: PAUSE_MIN,
             recheck: bbolt::Scrub::default(),
         }
     }
@@ -441,10 +440,10 @@ impl<'a> Others<'a> {
             }
         }
         let response = response.map_err(Obstacle::Passing)?;
-        if !self.answering.contains(&member.id) && response.header(LAGGING_HEADER).is_none() {
+        let is_fit = response.header(LAGGING_HEADER).is_none() && response.header(REPAIRING_HEADER).is_none();
+        if is_fit && !self.answering.contains(&member.id) {
             self.answering.push(member.id);
         }
-        self.one_is_repairing |= response.header(REPAIRING_HEADER).is_some();
         let text = String::from_iter(
             String::from_utf8_lossy(&response.body)
                 .trim()
@@ -463,6 +462,24 @@ impl<'a> Others<'a> {
 }
 
 impl Sources for Others<'_> {
+    fn responsive(&mut self, members: &[Member]) -> BTreeSet<MemberId> {
+        let (sender, answers) = channel();
+        for member in members {
+            let (sender, dialer, member) = (sender.clone(), self.dialer.clone(), member.clone());
+            drop(std::thread::Builder::new().spawn(move || {
+                let answers =
+                    |url: &String| bootstrap::send(&dialer, url, Call::get(REPAIR_PATH, ASK_EVERY)).is_ok();
+                member
+                    .peer_urls
+                    .iter()
+                    .any(answers)
+                    .then(|| sender.send(member.id))
+            }));
+        }
+        drop(sender);
+        std::iter::from_fn(|| answers.recv_timeout(ASK_EVERY).ok()).collect()
+    }
+
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
         let offer = self.call(member, Some(index))?;
         serde_json::from_str(&offer).map_err(|error| Obstacle::Passing(error.to_string()))
@@ -515,7 +532,7 @@ impl Sources for Others<'_> {
     }
 
     fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
-        if let Some((_, obstacle)) = self.trial.as_ref().filter(|(at, _)| at.elapsed() < TRIAL_PAUSE) {
+        if let Some((_, obstacle)) = self.trial.as_ref().filter(|(at, _)| Instant::now() < *at) {
             return Err(obstacle.clone());
         }
         let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
@@ -534,8 +551,12 @@ impl Sources for Others<'_> {
         let archive = backups.location.archive(self.cluster_id);
         let saved = restore_backup(&archive, &identities, &backups.work_dir, &progress, &path);
         if !is_stopped {
-            let again = Obstacle::Passing("they have been tried within the last hour".to_owned());
-            self.trial = Some((Instant::now(), saved.clone().err().unwrap_or(again)));
+            let again = Obstacle::Passing("they will be tried again later".to_owned());
+            self.trial = Some((
+                Instant::now() + self.trial_pause,
+                saved.clone().err().unwrap_or(again),
+            ));
+            self.trial_pause = (2 * self.trial_pause).min(TRIAL_PAUSE_MAX);
         }
         saved.map(|end| (path, end))
     }

@@ -398,8 +398,11 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
                 return restart(Restart::Damaged(damage), log);
             }
             Event::Removed => server.dismiss_clients(),
-            Event::Stopped if is_listed() => return restart(Restart::Removed, log),
             Event::Stopped => {
+                server.finish_uploads();
+                if is_listed() {
+                    return restart(Restart::Removed, log);
+                }
                 log.info("the member has left the cluster; exiting").emit();
                 return ExitCode::SUCCESS;
             }

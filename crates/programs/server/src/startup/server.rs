@@ -240,13 +240,18 @@ impl Server {
             until_stopped(&self.events, Instant::now() + STOP_MAX)?;
         }
         self.driver.close();
+        self.finish_uploads();
+        Ok(())
+    }
+
+    /// Sends the last log entries and traces of a member that has stopped. No other member may have those entries in its WAL.
+    pub fn finish_uploads(&self) {
         if let Some(backups) = &self.backups {
             backups.stop(&self.log);
         }
         if let Some(traces) = &self.traces {
             traces.stop(LAST_TRACES_MAX);
         }
-        Ok(())
     }
 
     /// Tells all threads to exit, even after a failure. This is for an embedded server, whose process keeps running.

@@ -283,29 +283,53 @@ async fn names_match(names: &Names, remote: IpAddr) -> Result<(), String> {
             Ok(()) => return Ok(()),
         }
     }
-    // Try a reverse lookup of the client's address first, then forward lookups of the certificate's names.
-    let (wildcards, whole): (Vec<&String>, Vec<&String>) =
-        names.dns.iter().partition(|name| name.starts_with("*."));
-    let mut failure = None;
-    match tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&remote)).await {
+    // Either kind of lookup may hang for longer than the peer waits, so neither waits for the other.
+    let mut reverse = std::pin::pin!(reverse_matches(&names.dns, remote));
+    let mut forward = std::pin::pin!(forward_matches(&names.dns, remote));
+    let failure = tokio::select! {
+        first = &mut reverse => match first {
+            Ok(()) => return Ok(()),
+            Err(failure) => forward.await.map_err(|other| other.or(failure)),
+        },
+        first = &mut forward => match first {
+            Ok(()) => return Ok(()),
+            Err(failure) => reverse.await.map_err(|other| failure.or(other)),
+        },
+    };
+    failure.map_err(|failure| {
+        let failure = failure.map_or_else(String::new, |failure| format!(" ({failure})"));
+        format!(
+            "tls: \"{remote}\" does not match any of DNSNames {}{failure}",
+            quote_all(&names.dns)
+        )
+    })
+}
+
+/// Checks that `remote` resolves to one of `names`. The error describes a failed lookup, if there was one.
+async fn reverse_matches(names: &[String], remote: IpAddr) -> Result<(), Option<String>> {
+    let first = match tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&remote)).await {
         // If the address has no PTR record, `lookup_addr` returns the address itself, which doesn't count as a name.
-        Ok(Ok(name)) if name.parse::<IpAddr>().is_err() => {
-            let matches = |name: &String| {
-                let name = name.trim_end_matches('.');
-                wildcards.iter().any(|wildcard| name.ends_with(&wildcard[1..]))
-                    || whole.iter().any(|whole| *whole == name)
-            };
-            // `lookup_addr` returns only the first of the address's names, so fetch the others if that name doesn't
-            // match. This is only needed for wildcards, because the certificate's exact names get a forward lookup
-            // below.
-            if matches(&name) || !wildcards.is_empty() && client::names_of(remote).await.iter().any(matches) {
-                return Ok(());
-            }
-        }
-        Ok(Err(error)) => failure = Some(format!("lookup {remote}: {error}")),
-        Ok(Ok(_)) | Err(_) => failure = Some(format!("lookup {remote}: no such host")),
+        Ok(Ok(name)) if name.parse::<IpAddr>().is_err() => name,
+        Ok(Err(error)) => return Err(Some(format!("lookup {remote}: {error}"))),
+        Ok(Ok(_)) | Err(_) => return Err(Some(format!("lookup {remote}: no such host"))),
+    };
+    let matches = |found: &String| {
+        let found = found.trim_end_matches('.');
+        (names.iter()).any(|name| name == found || name.starts_with("*.") && found.ends_with(&name[1..]))
+    };
+    // `lookup_addr` returns only the first of the address's names. Only wildcards need the others, because exact names get
+    // a forward lookup too.
+    let has_wildcard = names.iter().any(|name| name.starts_with("*."));
+    match matches(&first) || has_wildcard && client::names_of(remote).await.iter().any(matches) {
+        true => Ok(()),
+        false => Err(None),
     }
-    for name in whole {
+}
+
+/// Checks that one of `names` resolves to `remote`, with the same error as [`reverse_matches`].
+async fn forward_matches(names: &[String], remote: IpAddr) -> Result<(), Option<String>> {
+    let mut failure = None;
+    for name in names.iter().filter(|name| !name.starts_with("*.")) {
         match tokio::net::lookup_host((name.as_str(), 0)).await {
             Ok(mut found) => {
                 if found.any(|address| address.ip().to_canonical() == remote) {
@@ -315,11 +339,7 @@ async fn names_match(names: &Names, remote: IpAddr) -> Result<(), String> {
             Err(_) => failure = Some(format!("lookup {name}: no such host")),
         }
     }
-    let failure = failure.map_or_else(String::new, |failure| format!(" ({failure})"));
-    Err(format!(
-        "tls: \"{remote}\" does not match any of DNSNames {}{failure}",
-        quote_all(&names.dns)
-    ))
+    Err(failure)
 }
 
 #[cfg(test)]

@@ -379,6 +379,11 @@ impl<'a> Cluster<'a> {
         })
     }
 
+    fn answers_at(&self, member: &Member, url: &str) -> bool {
+        let report = self.survey.answers.get(url).and_then(Answer::report);
+        report.is_some_and(|report| report.id() == member.id)
+    }
+
     /// Stores the new address of a member that has moved.
     fn follow(&self, member: &Member) -> Option<Step> {
         let url = &self.reports.get(&member.id)?.url;
@@ -393,6 +398,9 @@ impl<'a> Cluster<'a> {
             Some(other) => Some(Step::Wait(format!(
                 "{name} has moved to {url}, which the membership still has for {}",
                 label(other)
+            ))),
+            None if !self.answers_at(member, url) => Some(Step::Wait(format!(
+                "the list has {url} for {name}, but it doesn't answer there"
             ))),
             None => Some(Step::Change(
                 Change::Move(member.id, url.clone()),

@@ -143,6 +143,11 @@ impl HttpService for Connector {
                         "the response has a malformed token; check the service that issues the credentials";
                     return Err(HttpError::new_boxed(HttpErrorKind::Decode, text.into()));
                 }
+                if head.status.is_success() && asks_for_listing(&uri) && !is_listing(&body) {
+                    let text =
+                        "the response is not a listing; check the endpoint, and any proxy in front of it";
+                    return Err(HttpError::new_boxed(HttpErrorKind::Decode, text.into()));
+                }
                 if is_batch && (body.len() as u64 > VALUE_BYTES_MAX || has_unknown_part(&body)) {
                     let text = "the response belongs to another request";
                     return Err(HttpError::new_boxed(HttpErrorKind::Decode, text.into()));
@@ -151,6 +156,27 @@ impl HttpService for Connector {
             };
             Ok(HttpResponse::from_parts(head, body))
         })
+    }
+}
+
+fn asks_for_listing(uri: &Uri) -> bool {
+    let mut pairs = uri.query().unwrap_or_default().split('&');
+    pairs.any(|pair| ["list-type=2", "comp=list"].contains(&pair))
+}
+
+/// `object_store` would take any other XML, such as a proxy's maintenance page, for an empty bucket.
+fn is_listing(body: &[u8]) -> bool {
+    let mut reader = quick_xml::Reader::from_reader(body);
+    loop {
+        match reader.read_event() {
+            // Imitations of S3 don't all call it `ListBucketResult`.
+            Ok(Event::Start(root) | Event::Empty(root)) => {
+                let name = root.local_name().into_inner();
+                return name.starts_with(b"List") || name == b"EnumerationResults";
+            }
+            Ok(Event::Eof) | Err(_) => return false,
+            Ok(_) => {}
+        }
     }
 }
 

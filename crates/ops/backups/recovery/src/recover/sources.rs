@@ -69,6 +69,7 @@ impl Recovery<'_> {
         {
             self.seen.replacements.extend(fence.standing.replacements());
         }
+        self.read_replacements_despite_no_backup();
         if self.seen.backup_is_selected && self.seen.backup.is_none() {
             return Err(Refusal::NoTarget.into());
         }
@@ -188,6 +189,30 @@ impl Recovery<'_> {
             self.sources.replacement_ends.extend(end.map(|end| (*id, end)));
         }
         Ok(())
+    }
+
+    /// `--no-backup` rejects the target's data, but an earlier replacement must be replaced all the same. The target may
+    /// well be down, so we don't insist.
+    fn read_replacements_despite_no_backup(&mut self) {
+        const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
+        let (Some(settings), Some(own)) = (&self.installation.config.backup, self.seen.local.cluster_id)
+        else {
+            return;
+        };
+        let replaces =
+            matches!(self.options.goal, Goal::Newest | Goal::Snapshot(_)) && !self.seen.wants_copy();
+        if self.options.backup_target.is_some() || !replaces || !self.restores_own_cluster() {
+            return;
+        }
+        let url = settings.target.clone();
+        let read = move || Location::open(&url).ok()?.replacements().ok();
+        match doctor_host::MayHang::new().within(PATIENCE, read).flatten() {
+            Some(records) => self.seen.replacements.extend(records.after(own.0).into_iter().map(ClusterId)),
+            None => self.warn(
+                "The backup target can't be read. If this cluster has been recovered before, stop that replacement yourself."
+                    .to_owned(),
+            ),
+        }
     }
 
     /// Whether the backups may continue this member's data.

@@ -125,6 +125,8 @@ impl Dialog<'_> {
             self.show(
                 "That is the plan for --as=replacement. With --as=copy, the old cluster is left alone.",
             );
+        } else if seen.purpose.is_none() {
+            self.show("If the old cluster is to go on serving, stop here and add --as=copy. A replacement makes it refuse writes.");
         }
         let gone = Vec::from_iter(&plan.others | &plan.successors).join(",");
         self.show(format!(

@@ -90,6 +90,11 @@ impl ApplyStage {
                     false => lessor.excuse_delay(since, self.now, grace),
                 }
             }
+            Event::MissedRenewals => {
+                self.replica
+                    .lessor
+                    .restart_timers(self.now, self.config.election_timeout());
+            }
             Event::Pin => self.commits.wait(Waiting::JournalSnapshot),
             Event::Halted => self.commits.wait(Waiting::Rescue),
         }

@@ -155,7 +155,10 @@ impl JournalStage {
                 term: position.term,
                 ..raft::Snapshot::default()
             }))),
-            false => self.installed(now),
+            false => {
+                super::tell_apply(Event::MissedRenewals, router);
+                self.installed(now);
+            }
         }
     }
 

@@ -84,4 +84,6 @@ pub(crate) enum Event {
     /// The journal is halted. Commit everything that has been applied, because the operator may import the data file,
     /// and the import compares its index with the one that we have reported.
     Halted,
+    /// We have skipped rows that were trimmed, and any lease may have been renewed in them.
+    MissedRenewals,
 }

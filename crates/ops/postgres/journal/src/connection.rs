@@ -148,12 +148,9 @@ impl Connection {
 
     /// Takes the spare session if it has finished its old statements.
     async fn revive_spare(&mut self) -> Option<Session> {
-        let spare = self.spare.as_ref()?;
-        let answer = timeout(
-            SPARE_PATIENCE + spare.connect_time,
-            spare.client.batch_execute("SELECT"),
-        )
-        .await;
+        let spare = self.spare.as_mut()?;
+        let patience = SPARE_PATIENCE + spare.connect_time;
+        let answer = timeout(patience, spare.refresh(&self.dialer.settings)).await;
         self.spare.take_if(|_| matches!(answer, Ok(Ok(()))))
     }
 

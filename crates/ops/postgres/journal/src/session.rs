@@ -87,6 +87,15 @@ impl<T> Drop for Task<T> {
 }
 
 impl Session {
+    /// Asks the server again about its standbys, which may have returned since the login.
+    pub(crate) async fn refresh(&mut self, settings: &Settings) -> Result<(), Error> {
+        let row = self.client.query_typed_one(&server_query(settings), &[]).await;
+        let row = row.map_err(|error| unavailable(error.to_string()))?;
+        self.server.commits_alone = get(&row, "alone")?;
+        self.server.has_standbys = get(&row, "has_standbys")?;
+        Ok(())
+    }
+
     /// Records another session's server as a rival, unless it is ours under another name.
     pub(crate) fn note_rival(&mut self, other: Session) {
         self.rivals.extend(

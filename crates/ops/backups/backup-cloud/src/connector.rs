@@ -226,18 +226,40 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn a_redirect_is_not_followed() {
+    /// Gets `path` from a server that sends `response`.
+    async fn get(path: &str, response: String) -> Result<HttpResponse, HttpError> {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let request = http::Request::get(format!("http://{}/", listener.local_addr().unwrap()));
+        let request = http::Request::get(format!("http://{}{path}", listener.local_addr().unwrap()));
         std::thread::spawn(move || {
             let mut socket = listener.accept()?.0;
             let _ = socket.read(&mut [0; 4096])?;
-            socket.write_all(b"HTTP/1.1 307 \r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n")
+            socket.write_all(response.as_bytes())
         });
         let connector = Connector::new("", false).unwrap();
-        let response = connector.call(request.body(Vec::new().into()).unwrap()).await;
-        assert_eq!(response.unwrap().status(), 307);
+        connector.call(request.body(Vec::new().into()).unwrap()).await
+    }
+
+    #[tokio::test]
+    async fn a_redirect_is_not_followed() {
+        let response = "HTTP/1.1 307 \r\nlocation: http://127.0.0.1:1/\r\ncontent-length: 0\r\n\r\n";
+        assert_eq!(get("/", response.to_owned()).await.unwrap().status(), 307);
+    }
+
+    #[tokio::test]
+    async fn a_web_page_is_not_an_empty_listing() {
+        for (path, body, is_valid) in [
+            ("/b?list-type=2", "<ListBucketResult></ListBucketResult>", true),
+            ("/b?list-type=2", "<html><body>Back soon</body></html>", false),
+            (
+                "/c?restype=container&comp=list",
+                "\u{feff}<?xml version=\"1.0\"?><EnumerationResults/>",
+                true,
+            ),
+            ("/c?restype=container&comp=list", "<html/>", false),
+        ] {
+            let response = get(path, format!("HTTP/1.1 200 \r\n\r\n{body}")).await;
+            assert_eq!(response.is_ok(), is_valid, "{body}");
+        }
     }
 
     #[test]

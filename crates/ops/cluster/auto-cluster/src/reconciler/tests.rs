@@ -9,7 +9,8 @@ use crate::report::{Empty, Reply, State};
 ///
 /// `members` has a letter for each voter, or a capital letter for a learner (`R` is a read replica). Each word of
 /// `processes` is a process that responds, written as `name:list`, followed by `-names` for the names that it has
-/// dropped, or by `!` if it is empty. `name:?` is a connected member without `--auto-cluster`.
+/// dropped, by `!` if it is empty, or by `>` if it has a new URL.
+/// `name:?` is a connected member without `--auto-cluster`.
 fn next(members: &str, processes: &str, seconds: u64) -> String {
     next_with(Fence::default(), members, processes, seconds)
 }
@@ -30,11 +31,11 @@ fn next_with(mut fence: Fence, members: &str, processes: &str, seconds: u64) -> 
     let standing = fence.standing.clone();
     let mut reports = processes.split(' ').map(|word| {
         let name = word.chars().next().unwrap().to_ascii_lowercase();
-        let rest = word[2..].trim_end_matches('!');
+        let rest = word[2..].trim_end_matches(['!', '>']);
         let (list, dropped) = rest.split_once('-').unwrap_or((rest, ""));
         Report {
             name: name.to_string(),
-            url: url(name),
+            url: url(if word.ends_with('>') { 'z' } else { name }),
             list: list.chars().map(|name| (name.to_string(), url(name))).collect(),
             note: String::new(),
             state: match word.ends_with('!') {
@@ -153,6 +154,9 @@ fn the_leader_changes_only_what_the_operator_has_asked_for() {
     #[rustfmt::skip]
     let table = [
         ("abc", "a:abc b:abc", "Idle"),
+        // A new URL counts once its member has answered there, even if that is the leader itself.
+        ("abc", "a:abc> b:abc c:abc", "it doesn't answer there"),
+        ("abc", "a:abc> a:abc> b:abc c:abc", "changed the peer URL of a"),
         ("abc", "a:abc b:abc c:abc!", "removed c, because c has started in its place"),
         ("ab", "a:abc b:abc c:abc!", "added c"),
         ("abC", "a:abc b:abc c:abc", "promoted c"),

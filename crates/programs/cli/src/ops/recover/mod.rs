@@ -88,7 +88,7 @@ pub(crate) const RECOVER: Command = command(
     ),
     switch(
         "no-backup",
-        "Ignore the backup target, even though it may have newer data",
+        "Ignore the backups, even though they may have newer data",
     ),
     UNRELATED,
     TARGET,

@@ -145,6 +145,30 @@ fn each_renewal_reaches_a_member() {
 }
 
 #[test]
+fn a_renewal_outlasts_a_member_that_has_no_leader_or_dies() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let request = LeaseKeepAliveRequest { id: 7 };
+        let mut client = proxy.open(Method::LeaseKeepAlive, &[]).await;
+        client.send(&request).unwrap();
+        member
+            .call(Method::LeaseKeepAlive)
+            .await
+            .end(Err(api::error::NO_LEADER));
+        let _dying = member.call(Method::LeaseKeepAlive).await;
+        member.disconnect();
+        let response = LeaseKeepAliveResponse {
+            header: None,
+            id: 7,
+            ttl: 5,
+        };
+        assert_eq!(request, member.answer(Method::LeaseKeepAlive, &response).await);
+        assert_eq!(client.next().await, Ok(Some(response.encode_to_vec().into())));
+    });
+}
+
+#[test]
 fn a_token_that_a_member_might_not_accept_as_a_header_is_refused() {
     run(async {
         let member = FakeMember::start(1000).await;

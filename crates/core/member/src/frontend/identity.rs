@@ -82,6 +82,13 @@ pub(super) struct Postponed {
     message: Bytes,
 }
 
+impl Postponed {
+    /// When the client of a unary call gives up. Its write must not be proposed after that.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.call.as_ref()?.1.deadline
+    }
+}
+
 /// The users and roles in a view.
 pub(super) fn auth_of(view: &View) -> Result<&Auth, Status> {
     const MISSING: Status = Status::new(Code::Internal, "mainstay: users are not known yet");
@@ -281,7 +288,7 @@ impl Frontend {
     }
 
     fn postpone(&mut self, token: Token, postponed: Postponed) {
-        let until = (self.now + self.config.request_timeout, error::INVALID_AUTH_TOKEN);
+        let until = self.read_deadline(postponed.deadline());
         let id = self.wait(token, WaitFor::Grant(Box::new(postponed)), Some(until));
         self.wait_for_commits(id);
         self.resume();

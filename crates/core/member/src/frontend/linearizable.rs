@@ -322,7 +322,7 @@ impl Frontend {
     pub(super) fn wait_longer(&mut self, id: u64) -> bool {
         let client = match self.waiting.get(&id).map(|waiting| &waiting.what) {
             Some(WaitFor::Read(read)) => read.deadline,
-            Some(WaitFor::Grant(_)) => None,
+            Some(WaitFor::Grant(postponed)) => postponed.deadline(),
             _ => return false,
         };
         let status = &self.shared.raft_status;
@@ -337,7 +337,8 @@ impl Frontend {
         may_wait
     }
 
-    fn read_deadline(&self, client: Option<Instant>) -> (Instant, Status) {
+    /// The member's timeout or the client's deadline, whichever is earlier, with its error.
+    pub(super) fn read_deadline(&self, client: Option<Instant>) -> (Instant, Status) {
         let own = self.now + self.config.request_timeout;
         client
             .filter(|at| *at <= own)

@@ -700,7 +700,9 @@ impl Frontend {
             match self.waiting.get(&id).map(|waiting| &waiting.what) {
                 // This request has timed out waiting for the entry that grants its auth token. Resume it for a last
                 // check, which refuses the request if the token is still unknown.
-                Some(WaitFor::Grant(_)) => self.granted.push(id),
+                Some(WaitFor::Grant(postponed)) if postponed.deadline().is_none_or(|at| at > now) => {
+                    self.granted.push(id)
+                }
                 _ => self.timed_out(id),
             }
         }

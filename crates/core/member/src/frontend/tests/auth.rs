@@ -481,6 +481,27 @@ fn a_request_waits_for_the_entry_that_grants_its_token() {
 
 /// A client that sends only one request half-closes its stream immediately afterwards.
 #[test]
+fn a_write_whose_token_arrives_after_its_deadline_is_not_proposed() {
+    let (mut rig, _) = locked();
+    let next = format!("new.{}", rig.index);
+    rig.shared.raft_status.set_committed(rig.index + 1);
+    let context = Context {
+        deadline: Some(rig.now + Duration::from_secs(10)),
+        ..with_token(&next)
+    };
+    let put = pb::PutRequest {
+        key: "a".into(),
+        ..Default::default()
+    };
+    assert_eq!(rig.call_with(1, Method::Put, &put, context), Outcome::Pending);
+    rig.pass(Duration::from_secs(11));
+    assert_eq!(rig.reply(1), Some(Err(crate::frontend::GIVEN_UP)));
+    rig.shared.tokens.grant("a".into(), next, rig.now);
+    rig.apply(|_| ());
+    assert!(rig.decided().is_empty());
+}
+
+#[test]
 fn a_half_close_does_not_overtake_a_message_that_waits_for_its_token() {
     let (mut rig, _) = locked();
     let next = format!("new.{}", rig.index);

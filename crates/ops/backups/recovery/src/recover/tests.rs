@@ -495,9 +495,6 @@ fn every_refusal_has_its_cause_and_its_advice() {
         UnknownCluster, "--cluster-id" => Rig::empty(&[Stopped; 2]).snapshot().backup(3, 10).run();
         Recovered(_), "add ab" => Rig::survivor().backup(3, 10).replaced()
             .run_with(|_, answers| assert!(answers.gone.remove("ab")));
-        Recovered(_), "add ab" => Rig::survivor().backup(3, 10).replaced()
-            .with(|rig| rig.flags.push(format!("--backup-target={}", rig.options.backup_target.take().unwrap())))
-            .run_with(|_, answers| assert!(answers.gone.remove("ab")));
         Unconfirmed, "--gone" => Rig::survivor().run_with(|_, answers| assert!(answers.gone.remove("m2")));
         Changed, "one machine" => Rig::empty(&[Stopped; 2]).snapshot().with(|rig| rig.options.purpose = None)
             .run_with(|rig, _| rig.write_member());
@@ -797,4 +794,13 @@ fn only_members_without_auto_cluster_are_asked_for_a_join_user() {
         });
         told.result.unwrap();
     }
+}
+
+#[test]
+fn an_earlier_replacement_is_replaced_even_without_its_backups() {
+    let mut rig = Rig::survivor().backup(3, 10).replaced();
+    let target = rig.options.backup_target.take().unwrap();
+    rig.flags.push(format!("--backup-target={target}"));
+    let told = rig.run_with(|_, answers| assert!(answers.gone.remove("ab")));
+    assert!(matches!(told.refusal(), Some(Refusal::Recovered(_))));
 }

@@ -112,20 +112,23 @@
     {{- end }}
   {{- end }}
 {{- end }}
-{{- /* We look at Services and pods where we can, because they remain when a StatefulSet is deleted for larger volumes. */}}
-{{- $otherChart := "A release of another etcd chart can't be upgraded to this one. Install a new release, as docs/guides/bitnami.md describes." }}
-{{- $selector := include "mainstay.memberSelector" . | fromYaml }}
-{{- range .Release.IsUpgrade | ternary (lookup "v1" "Service" .Release.Namespace "").items list }}
-  {{- $labels := .metadata.labels | default dict }}
-  {{- if eq (get $labels "app.kubernetes.io/instance") $.Release.Name }}
-    {{- $isOurs := eq .metadata.name $name }}
-    {{- $isDropped := and (not (lookup "v1" "Service" $.Release.Namespace $name)) (not (hasSuffix "-headless" .metadata.name)) }}
-    {{- if and (or $isOurs $isDropped) (regexMatch "^etcd-[0-9]" (get $labels "helm.sh/chart")) (ne $.Chart.Name "etcd") }}
-      {{- fail $otherChart }}
-    {{- else if and $isDropped (regexMatch (printf "^(mainstay|%s)-[0-9]" $.Chart.Name) (get $labels "helm.sh/chart")) }}
-      {{- fail (printf "This upgrade would replace %s with an empty cluster called %s. Keep the name with nameOverride or fullnameOverride." .metadata.name $name) }}
-    {{- else if and $isOurs (ne (dig "spec" "selector" "app.kubernetes.io/name" "" .) (get $selector "app.kubernetes.io/name")) }}
-      {{- fail (printf "The Service %s would no longer find its pods, which have the labels %s. Set nameOverride to match them." $name (toJson .spec.selector)) }}
+{{- $otherChart := "If it comes from another etcd chart, install a new release instead, as docs/guides/bitnami.md describes." }}
+{{- if and $old (ne (first $old.spec.template.spec.containers).name "mainstay") }}
+  {{- fail (printf "The StatefulSet %s doesn't run Mainstay. %s" $name $otherChart) }}
+{{- end }}
+{{- /* We look at Services and pods too, because they remain when a StatefulSet is deleted for larger volumes. */}}
+{{- $service := lookup "v1" "Service" .Release.Namespace $name }}
+{{- if and .Release.IsUpgrade $service }}
+  {{- if ne (dig "spec" "selector" "app.kubernetes.io/name" "" $service) (include "mainstay.name" .) }}
+    {{- fail (printf "The Service %s would no longer find its pods, which have the labels %s. Set nameOverride to match them." $name (toJson $service.spec.selector)) }}
+  {{- end }}
+{{- else if and .Release.IsUpgrade (not $running) }}
+  {{- range $version, $kind := dict "apps/v1" "StatefulSet" "v1" "Service" }}
+    {{- range (lookup $version $kind $.Release.Namespace "").items }}
+      {{- $labels := .metadata.labels | default dict }}
+      {{- if and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (regexMatch "^(etcd|mainstay)-[0-9]" (get $labels "helm.sh/chart")) }}
+        {{- fail (printf "This upgrade would replace the %s %s with an empty cluster called %s. Keep the name with nameOverride or fullnameOverride. %s" $kind .metadata.name $name $otherChart) }}
+      {{- end }}
     {{- end }}
   {{- end }}
 {{- end }}
@@ -148,7 +151,6 @@
   {{- end }}
 {{- end }}
 {{- with $old }}
-  {{- if ne (first .spec.template.spec.containers).name "mainstay" }}{{ fail $otherChart }}{{ end }}
   {{- range .spec.volumeClaimTemplates }}
     {{- $size := .spec.resources.requests.storage }}
     {{- $class := .spec.storageClassName | default "" }}

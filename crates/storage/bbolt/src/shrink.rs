@@ -47,8 +47,8 @@ pub struct Shrink {
     /// The size of the file when the current pass began.
     size_before: u64,
     in_use_before: u64,
-    /// The commit that all readers should have reached before the next step, which can't free or erase the pages that
-    /// earlier readers hold. It advances several times in a pass, and at its end.
+    /// The next step should wait for readers of commits before this txid, because it can't free the pages that they hold.
+    /// We advance it several times during a pass, and again at the end.
     barrier: u64,
     /// How many pages the steps since the barrier may have replaced.
     moved_pages: u64,

@@ -171,7 +171,7 @@ impl Frontend {
 
     /// Identifies the user of a signed token.
     ///
-    /// A token that was issued by another cluster, or before a restore that discarded its history, has to be refused
+    /// A token that was issued by another cluster, or that has an auth revision from the future, has to be refused
     /// here, before anything is proposed. The apply stage can't refuse it, because it must apply entries exactly as
     /// etcd does, and etcd accepts any token that isn't too old.
     fn identify_signed(&mut self, token: &str, view: &View, waited: bool) -> Result<Identity, Status> {
@@ -183,7 +183,8 @@ impl Frontend {
         match caller.revision.cmp(&auth.revision()) {
             Ordering::Greater if !waited => Ok(Identity::NotKnownYet),
             Ordering::Greater => Err(error::AUTH_OLD_REVISION),
-            // Another hash alone doesn't show a new password, because each member of etcd 3.4 chose its own salt.
+            // We only compare hashes if the users have changed since the login. Under etcd 3.4 each member chose its own
+            // salt, so one password can have several hashes.
             Ordering::Less if has_other_hash => Err(error::AUTH_OLD_REVISION),
             Ordering::Less | Ordering::Equal => Ok(Identity::Known(caller)),
         }
@@ -282,7 +283,8 @@ impl Frontend {
         Outcome::Pending
     }
 
-    /// The same for a stream message. The stream accepts no other messages in the meantime.
+    /// Postpones a stream message until this member knows whether its token is valid. The stream accepts no other
+    /// messages in the meantime.
     pub(super) fn postpone_message(&mut self, token: Token, message: Bytes) {
         self.postpone(token, Postponed { call: None, message });
     }

@@ -305,7 +305,7 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     if shared.availability() != Availability::Available {
         return passing("the cluster isn't available");
     }
-    // The damaged file is kept. A member that still serves must not trade that for a full disk.
+    // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
     let files = if shared.is_sidelined() || is_stuck { 1 } else { 2 };
     let host = doctor_host::of_directories(&config.data_dir, None);
     if host

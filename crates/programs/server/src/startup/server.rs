@@ -244,7 +244,7 @@ impl Server {
         Ok(())
     }
 
-    /// Sends the last log entries and traces of a member that has stopped. No other member may have those entries in its WAL.
+    /// Sends the last log entries and traces of a member that has stopped. Its WAL may be the only one with those entries.
     pub fn finish_uploads(&self) {
         if let Some(backups) = &self.backups {
             backups.stop(&self.log);

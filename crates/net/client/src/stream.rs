@@ -179,7 +179,12 @@ impl Stream {
             return Ok(None);
         };
         self.buffer.advance(5);
-        Ok(Some(self.buffer.split_to(length).freeze()))
+        let message = self.buffer.split_to(length).freeze();
+        // An idle stream would otherwise keep the allocation of its largest message.
+        if self.buffer.is_empty() {
+            self.buffer = BytesMut::new();
+        }
+        Ok(Some(message))
     }
 }
 

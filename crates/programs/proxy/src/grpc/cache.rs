@@ -5,6 +5,8 @@
 //! must not receive a response that was authorized for another.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use api::etcdserverpb::RangeRequest;
@@ -51,11 +53,28 @@ pub struct Cache {
     uses: BTreeMap<u64, Key>,
     last_use: u64,
     bytes: usize,
+    /// Like `bytes`, but with the removed responses that slow clients are still receiving.
+    live_bytes: Arc<AtomicUsize>,
     compacted: Revision,
     /// The key ranges of recent writes, used to detect a write that raced with a read of the same range.
     writes: VecDeque<(Bytes, Bytes)>,
     /// The total number of writes so far, including those that have dropped out of `writes`.
     writes_count: u64,
+}
+
+/// A response that counts towards [`Cache::live_bytes`] for as long as anybody has it.
+struct Counted(Bytes, Arc<AtomicUsize>);
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.1.fetch_sub(self.0.len(), Ordering::Relaxed);
+    }
 }
 
 struct Entry {
@@ -129,6 +148,11 @@ impl Cache {
         }
         let key = key_of(token, request);
         self.remove(&key);
+        if self.live_bytes.load(Ordering::Relaxed) + response.len() > 2 * BYTES_MAX {
+            return;
+        }
+        self.live_bytes.fetch_add(response.len(), Ordering::Relaxed);
+        let response = Bytes::from_owner(Counted(response, self.live_bytes.clone()));
         self.last_use += 1;
         self.bytes += response.len();
         self.uses.insert(self.last_use, key.clone());
@@ -240,6 +264,21 @@ mod tests {
             assert_eq!(overlap((&a.0, &a.1), (&b.0, &b.1)), expect, "{a:?} {b:?}");
             assert_eq!(overlap((&b.0, &b.1), (&a.0, &a.1)), expect, "{b:?} {a:?}");
         }
+    }
+
+    #[test]
+    fn slow_clients_cannot_keep_any_number_of_responses_alive() {
+        let (mut cache, now, request) = (Cache::default(), Instant::now(), read("a", "", 0));
+        let response = Bytes::from(vec![0; BYTES_MAX]);
+        let mut is_cached = |held: &mut Vec<Found>| {
+            cache.add(cache.begin_read(now), None, &request, response.clone());
+            held.push(cache.get(now, None, &request));
+            held.last() != Some(&Found::Nothing)
+        };
+        let mut held = Vec::new();
+        assert_eq!([(); 3].map(|()| is_cached(&mut held)), [true, true, false]);
+        held.clear();
+        assert!(is_cached(&mut held));
     }
 
     #[test]

@@ -42,8 +42,13 @@ impl Kv {
         }
     }
 
-    /// Runs `Range`.
-    pub async fn read(&self, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
+    /// Runs `Range`, and charges the response to `memory` unless it is shared with the cache.
+    pub async fn read(
+        &self,
+        message: Bytes,
+        caller: &Caller,
+        memory: &budget::Budget,
+    ) -> Result<Bytes, Status> {
         let Ok(request) = pb::RangeRequest::decode(message.clone()) else {
             // Forward the undecodable message anyway, so that the client gets the member's own error.
             return self.store.call(Method::Range, message, caller).await;
@@ -75,7 +80,9 @@ impl Kv {
         let mut cache = self.cache.borrow_mut();
         cache.add(began, token, &request, response.clone());
         self.metrics.cached.set(cache.len());
-        Ok(response)
+        memory
+            .try_hold(response)
+            .map_err(|_| api::error::REQUEST_TOO_MANY_REQUESTS)
     }
 
     /// Runs `Put`, `DeleteRange` or `Txn`.

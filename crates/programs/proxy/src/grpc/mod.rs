@@ -217,7 +217,8 @@ fn services(settings: &Settings, members: Members, log: &Log) -> Rc<Services> {
     let namespace = Namespace::new(settings.namespace.clone());
     let is_ordered = settings.experimental_serializable_ordering;
     let store = Rc::new(Store::new(members, namespace, is_ordered));
-    let memory = Budget::new(budget::default_limit(doctor_host::available_memory_bytes()));
+    // Unlike a member, the proxy needs no memory for an index or a log.
+    let memory = Budget::new(2 * budget::default_limit(doctor_host::available_memory_bytes()));
     let metrics = Rc::new(Metrics::default());
     let leasing = match settings.experimental_leasing_prefix.as_str() {
         "" => None,

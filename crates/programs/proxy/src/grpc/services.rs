@@ -81,12 +81,9 @@ impl Services {
                 let message = requests.only().await?;
                 record.received();
                 log.request(&message);
-                let response = self.unary(route, message, &caller).await?;
                 match route {
-                    Route::Member(Method::Range) => memory
-                        .try_hold(response)
-                        .map_err(|_| api::error::REQUEST_TOO_MANY_REQUESTS),
-                    _ => Ok(memory.hold(response)),
+                    Route::Member(Method::Range) => self.kv.read(message, &caller, memory).await,
+                    _ => Ok(memory.hold(self.unary(route, message, &caller).await?)),
                 }
             };
             let result = caller.within(work).await;
@@ -105,7 +102,6 @@ impl Services {
 
     async fn unary(&self, route: Route, message: Bytes, caller: &Caller) -> Result<Bytes, Status> {
         match route {
-            Route::Member(Method::Range) => self.kv.read(message, caller).await,
             Route::Member(method @ (Method::Put | Method::DeleteRange | Method::Txn)) => {
                 self.kv.write(method, message, caller).await
             }

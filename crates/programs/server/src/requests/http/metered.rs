@@ -3,10 +3,15 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use budget::{Budget, Purpose, Reservation};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// hyper enlarges its buffer whenever a read fills it, and never shrinks it while the connection is idle.
+const READ_BYTES_MAX: usize = 15 << 10;
 
 /// A socket wrapper that estimates how much memory the library reading from it uses, assuming that the library buffers
 /// each message in full. Such buffers never shrink, so the size of the longest message stays reserved until the socket
@@ -22,10 +27,10 @@ pub(super) struct Metered<S> {
 }
 
 /// How a [`Metered`] socket learns that its reader has taken a message out of its buffer.
-#[derive(PartialEq, Eq)]
 pub(super) enum MessageEnd {
-    /// A message ends when a response is written to the socket, as in HTTP/1.1.
-    Write,
+    /// A message ends when a response is written to the socket, as in HTTP/1.1. Its body isn't buffered, and is read
+    /// while the flag is set.
+    Write(Arc<AtomicBool>),
     /// A message ends when the socket's owner calls [`Metered::end_message`].
     Reported,
 }
@@ -45,18 +50,11 @@ impl<S> Metered<S> {
         self.read_bytes = 0;
     }
 
-    /// Records that a buffer has grown to `bytes`, and raises the memory reservation to match. This never lowers the
-    /// reservation.
-    pub(super) fn note_buffer(&mut self, bytes: usize) {
-        let bytes = self.memory.budget().cap(bytes);
-        self.memory.set(bytes.max(self.memory.bytes()));
-    }
-
     fn before_write(&mut self) -> Pin<&mut S>
     where
         S: Unpin,
     {
-        if self.message_end == MessageEnd::Write {
+        if let MessageEnd::Write(_) = self.message_end {
             self.end_message();
         }
         Pin::new(&mut self.socket)
@@ -66,9 +64,14 @@ impl<S> Metered<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for Metered<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let before = buf.filled().len();
-        ready!(Pin::new(&mut this.socket).poll_read(cx, buf))?;
-        this.read_bytes = this.bytes_max.min(this.read_bytes + buf.filled().len() - before);
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(READ_BYTES_MAX)));
+        ready!(Pin::new(&mut this.socket).poll_read(cx, &mut part))?;
+        let bytes = part.filled().len();
+        buf.advance(bytes);
+        if matches!(&this.message_end, MessageEnd::Write(is_in_body) if is_in_body.load(Ordering::Relaxed)) {
+            this.end_message();
+        }
+        this.read_bytes = this.bytes_max.min(this.read_bytes + bytes);
         this.memory.set(this.read_bytes.max(this.memory.bytes()));
         Poll::Ready(Ok(()))
     }
@@ -97,5 +100,22 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Metered<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_long_head_stays_charged_but_a_long_body_does_not() {
+        for (is_in_body, charged) in [(false, 600_000), (true, READ_BYTES_MAX)] {
+            let (input, end) = (vec![0; 600_000], MessageEnd::Write(Arc::new(is_in_body.into())));
+            let mut socket = Metered::new(&input[..], &Budget::new(1 << 30), 1 << 20, end);
+            socket.read_exact(&mut input.clone()).await.unwrap();
+            assert_eq!(socket.memory.bytes(), charged);
+        }
     }
 }

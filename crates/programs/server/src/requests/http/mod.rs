@@ -27,6 +27,7 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use budget::{Budget, Purpose};
@@ -119,13 +120,21 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let _reservation = memory.reserve(Purpose::Connections, CONNECTION_BYTES);
-    let socket = Metered::new(socket, &memory, HEAD_BYTES_MAX, MessageEnd::Write);
+    let is_in_body = Arc::new(AtomicBool::new(false));
+    let socket = Metered::new(
+        socket,
+        &memory,
+        HEAD_BYTES_MAX,
+        MessageEnd::Write(is_in_body.clone()),
+    );
     let handler = {
         let front = front.clone();
         service_fn(move |mut request: Request<Incoming>| {
             let front = front.clone();
             let routes = routes.clone();
             let memory = memory.clone();
+            let is_in_body = is_in_body.clone();
+            is_in_body.store(true, Ordering::Relaxed);
             async move {
                 let _headers = memory.reserve(Purpose::Requests, request.headers().len() * HEADER_BYTES);
                 request
@@ -138,6 +147,7 @@ where
                     None => respond(front, request.map(Inbound::Http1), routes).await,
                 };
                 set_date(response.headers_mut());
+                is_in_body.store(false, Ordering::Relaxed);
                 Ok::<_, Infallible>(response)
             }
         })

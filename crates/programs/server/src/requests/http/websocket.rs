@@ -19,6 +19,8 @@ use sha1::{Digest, Sha1};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
 use super::body::{Body, Inbound};
@@ -28,6 +30,9 @@ use crate::requests::front_thread::Front;
 
 /// The size of each connection's read buffer. Most messages are watch requests of about 100 bytes.
 const READ_BUFFER_BYTES: usize = 4 << 10;
+
+/// Longer messages are sent in fragments, because the library's write buffer never shrinks.
+const FRAGMENT_BYTES: usize = 8 << 10;
 
 /// The estimated memory of an idle WebSocket connection, including its API call.
 const CONNECTION_BYTES: usize = 32 << 10;
@@ -134,6 +139,7 @@ async fn serve(
     let socket = Metered::new(socket, &memory, bytes_max.saturating_mul(2), MessageEnd::Reported);
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER_BYTES)
+        .write_buffer_size(FRAGMENT_BYTES / 2)
         .max_frame_size(Some(bytes_max))
         .max_message_size(Some(bytes_max));
     let mut socket = WebSocketStream::from_raw_socket(socket, Role::Server, Some(config)).await;
@@ -152,9 +158,8 @@ async fn serve(
                 let Some(lines) = lines else {
                     break;
                 };
-                socket.get_mut().note_buffer(lines.len());
-                for line in String::from_utf8_lossy(&lines).lines() {
-                    if socket.feed(Message::text(line)).await.is_err() {
+                for frame in String::from_utf8_lossy(&lines).lines().flat_map(fragments) {
+                    if socket.feed(frame).await.is_err() {
                         return;
                     }
                 }
@@ -167,6 +172,16 @@ async fn serve(
     }
     // Closing only fails if the client has already disconnected, so ignore the result.
     let _ = socket.close(None).await;
+}
+
+/// The frames of a text message (RFC 6455, 5.4).
+fn fragments(text: &str) -> impl Iterator<Item = Message> {
+    let parts = text.as_bytes().chunks(FRAGMENT_BYTES);
+    let count = parts.len();
+    parts.enumerate().map(move |(at, part)| {
+        let code = OpCode::Data(if at == 0 { Data::Text } else { Data::Continue });
+        Message::Frame(Frame::message(part.to_vec(), code, at + 1 == count))
+    })
 }
 
 /// Passes the client's next message to the call. Returns false if the connection has ended. This is cancel-safe:

@@ -278,6 +278,15 @@ impl<'a> Edit<'a> {
                     || self.is_underfull(right)
                     || (left.is_packed() && right.is_packed()))
             {
+                // A small leaf does no harm, so it isn't worth failing the commit over a damaged neighbour.
+                if let [.., Piece::New(Node::Leaf(_)), other] | [.., other, Piece::New(Node::Leaf(_))] =
+                    &mut out[..]
+                    && let Piece::Kept(child) = other
+                {
+                    let id = child.link.id;
+                    let Ok(page) = self.load(child.link) else { break };
+                    *other = Piece::New(self.take_page(id, &page)?);
+                }
                 let right = out.pop().expect("two pieces");
                 let left = out.pop().expect("two pieces");
                 let right = self.node_of(right)?;
@@ -300,16 +309,17 @@ impl<'a> Edit<'a> {
     fn node_of(&mut self, piece: Piece) -> Result<Node, Error> {
         match piece {
             Piece::New(node) => Ok(node),
-            Piece::Kept(child) => {
-                let page = self.load(child.link)?;
-                self.free(child.link.id, &page)?;
-                Ok(if page.is_leaf() {
-                    Node::Leaf(Leaf::from_page(&page))
-                } else {
-                    Node::Branch(Branch::from_page(&page))
-                })
-            }
+            Piece::Kept(child) => self.take_page(child.link.id, &self.load(child.link)?),
         }
+    }
+
+    fn take_page(&mut self, id: u64, page: &Page) -> Result<Node, Error> {
+        self.free(id, page)?;
+        Ok(if page.is_leaf() {
+            Node::Leaf(Leaf::from_page(page))
+        } else {
+            Node::Branch(Branch::from_page(page))
+        })
     }
 
     /// Encodes the changed children in `pieces` into new pages, and keeps the unchanged children as they are. Returns

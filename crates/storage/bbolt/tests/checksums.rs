@@ -140,6 +140,29 @@ fn a_flipped_bit_in_the_meta_page_does_not_turn_the_checksums_off() {
 }
 
 #[test]
+fn a_small_leaf_is_not_merged_with_a_damaged_neighbour() {
+    let disk = MemDisk::new().shared();
+    let mut batch = Batch::new();
+    batch.create_bucket(b"b");
+    for number in 0..12 {
+        let value = if number == 0 { b"first" } else { b"later" };
+        batch.put(b"b", key(number).into(), value.repeat(20).into());
+    }
+    open(&disk).unwrap().commit(&batch).unwrap();
+    let file = stream(&open(&disk).unwrap().snapshot());
+    overwrite(
+        &disk,
+        b"F",
+        file.windows(5).position(|text| text == b"first").unwrap(),
+    );
+    let mut batch = Batch::new();
+    (9..12).for_each(|number| batch.delete(b"b", key(number).into()));
+    let db = open(&disk).unwrap();
+    db.commit(&batch).unwrap();
+    assert!(db.damage().is_some());
+}
+
+#[test]
 fn a_commit_does_not_vouch_for_a_damaged_page() {
     let disk = MemDisk::new().shared();
     let put = |value: &'static [u8]| {

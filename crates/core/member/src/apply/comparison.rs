@@ -191,7 +191,10 @@ impl ApplyStage {
         // The data of a journal's member comes from the journal, where no other member has a vote.
         let trusts_journal = self.shared.journal.is_some() && !self.is_disputed();
         let is_alone = trusts_journal || self.voters() == [self.shared.member_id].into();
-        let has_partner = !is_alone && self.connected_voters().iter().any(|id| self.may_report(*id));
+        let connected = self.connected_voters();
+        // Without a quorum, a round could only time out, while the member that would restore the quorum waits for it.
+        let can_commit = self.shared.journal.is_some() || 2 * (connected.len() + 1) > self.voters().len();
+        let has_partner = !is_alone && can_commit && connected.iter().any(|id| self.may_report(*id));
         if let Step::Collecting { .. } = self.comparison.step {
             self.judge(router);
         } else if !self.shared.is_ready() {

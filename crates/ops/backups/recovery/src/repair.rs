@@ -421,15 +421,21 @@ impl<'a> Repair<'a> {
     }
 
     /// Asks every other member, and checks that one of them, the WAL or the backups could replace the data file `rows`,
-    /// which must be no newer than this `Repair`. Changes nothing. A running member must not stop without this, because it
+    /// which must be no newer than this `Repair`. A running member must not stop without this, because it
     /// may not be able to start again.
-    pub fn check_source(mut self, sources: &mut dyn Sources, rows: &bbolt::Snapshot) -> Result<(), Obstacle> {
+    pub fn check_source(
+        mut self,
+        sources: &mut dyn Sources,
+        rows: &bbolt::Snapshot,
+        is_serving: bool,
+    ) -> Result<(), Obstacle> {
         self.live = Some(rows.clone());
-        // `check_wal_end` will need the target, and the whole cluster would wait for it.
-        if self.is_only_voter() {
+        // The whole cluster would wait for the target, which `check_wal_end` may need, or for a copy from a replica.
+        if is_serving && self.is_only_voter() {
             sources
                 .newest_backup()
                 .map_err(|obstacle| obstacle.of("backups"))?;
+            self.others.clear();
         }
         let answers = Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)));
         if answers.iter().any(Result::is_ok) {
@@ -444,8 +450,16 @@ impl<'a> Repair<'a> {
                 self.restore_as_last_resort(sources, obstacles)?
             }
         };
-        self.remove(&copy);
+        // The whole cluster waits for the repair of its only voter, so that shouldn't do the work again.
+        if !self.is_only_voter() || self.dirs.rename(&copy, &self.trial_file()).is_err() {
+            self.remove(&copy);
+        }
         Ok(())
+    }
+
+    /// Where a running member leaves the result of a successful trial. Any start but that of its repair removes it.
+    fn trial_file(&self) -> PathBuf {
+        self.dirs.data_file().with_extension("tmp.trial")
     }
 
     /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
@@ -480,8 +494,13 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
+    /// The number of voters besides this member.
+    pub fn other_voters(&self) -> usize {
+        self.others.iter().filter(|member| !member.is_learner).count()
+    }
+
     fn is_only_voter(&self) -> bool {
-        self.others.iter().all(|member| member.is_learner)
+        self.other_voters() == 0
     }
 
     /// Fails with `risk`, unless an operator has passed `--accept-loss`.
@@ -498,6 +517,14 @@ impl<'a> Repair<'a> {
     /// Gets a good copy for [`install`] from the first source that has one.
     pub(crate) fn find_copy(mut self, sources: &mut dyn Sources) -> Result<GoodCopy, Obstacle> {
         self.check_wal_end(sources)?;
+        let trial = self.trial_file();
+        if self.operator.is_none() && self.prepare(&trial, Checksums::Required).is_ok() {
+            let is_from_wal = self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))?;
+            return Ok(GoodCopy::new(
+                if is_from_wal { "its own WAL" } else { "the backups" },
+                &trial,
+            ));
+        }
         let mut obstacles = match self.replay_everything() {
             Ok(path) => return Ok(GoodCopy::new("its own WAL", &path)),
             Err(obstacle) => vec![obstacle],

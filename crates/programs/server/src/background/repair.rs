@@ -47,7 +47,7 @@ const START_EXTENSION: Duration = PAUSE_MAX.saturating_mul(4);
 const RESPONSE_CHARS_MAX: usize = 200;
 /// A cluster that has committed nothing for this long has no quorum to lose. It may be waiting for our snapshot.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// How long a running member waits at most before it downloads its backups for another trial. The pause doubles each time.
+/// How long a running member waits at most before it downloads its backups for another trial. The pause grows quickly.
 const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// How long a member stays in its cluster after it has left for a repair in vain.
 const REST: Duration = Duration::from_secs(60);
@@ -134,6 +134,7 @@ impl Stopped<'_> {
             {
                 others.cluster_id = repair.cluster_id.0;
                 others.member_id = repair.member_id;
+                others.had_leader_at = (!self.has_turn && repair.other_voters() > 1).then(Instant::now);
                 transport = Some(self.listen(repair, &inbox)?);
             }
             match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
@@ -195,10 +196,13 @@ impl Stopped<'_> {
             snap_dir: self.config.snap_dir(),
             calls_in_flight_max: 1,
         };
-        drop(wal::snapfile::remove_leftovers(
-            &*self.dirs.disk,
-            &options.snap_dir,
-        ));
+        // The previous process may have prepared a copy for us.
+        if !self.has_turn {
+            drop(wal::snapfile::remove_leftovers(
+                &*self.dirs.disk,
+                &options.snap_dir,
+            ));
+        }
         let transport = Transport::start(options, inbox.clone())?;
         for listener in self
             .listeners
@@ -323,8 +327,11 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.
     if is_stuck || is_dispensable(shared, |_| true) {
         let rows = common.views.load().db.clone();
-        let source =
-            Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(others, &rows);
+        let source = Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(
+            others,
+            &rows,
+            !shared.is_sidelined(),
+        );
         drop(rows);
         if source.is_err() && !reads_again(common, &mut others.recheck) {
             return source;
@@ -381,6 +388,8 @@ struct Others<'a> {
     answers_by: Option<Instant>,
     /// Whether the member can try to go on with its damaged file.
     may_return: bool,
+    /// When the cluster was last able to do without us. `None` if it has had to stop for this repair from the outset.
+    had_leader_at: Option<Instant>,
     /// The members that have answered, and can store new entries.
     answering: Vec<MemberId>,
     /// When the running member may download the backups again, and what to say until then.
@@ -401,6 +410,7 @@ impl<'a> Others<'a> {
             inbox: None,
             answers_by: None,
             may_return: false,
+            had_leader_at: None,
             answering: Vec::new(),
             trial: None,
             trial_pause: PAUSE_MIN,
@@ -410,12 +420,6 @@ impl<'a> Others<'a> {
 
     fn time_left(&self) -> Duration {
         (self.answers_by).map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()))
-    }
-
-    /// `None` if that member doesn't say.
-    fn has_leader(&self, member: &Member) -> Option<bool> {
-        let ask = |url: &String| bootstrap::send(self.dialer, url, Call::get(REPAIR_PATH, NEEDED_AFTER)).ok();
-        serde_json::from_slice(&member.peer_urls.iter().find_map(ask)?.body).ok()
     }
 
     /// Sends a [`Request`], notes what the response says about that member, and returns its body.
@@ -461,20 +465,21 @@ impl<'a> Others<'a> {
     }
 }
 
+/// Asks `member` whether it has a leader. The result is `None` without a response, and `Some(None)` if it doesn't say.
+fn has_leader(dialer: &Dialer, member: &Member, timeout: Duration) -> Option<Option<bool>> {
+    let ask = |url: &String| bootstrap::send(dialer, url, Call::get(REPAIR_PATH, timeout)).ok();
+    Some(serde_json::from_slice(&member.peer_urls.iter().find_map(ask)?.body).ok())
+}
+
 impl Sources for Others<'_> {
     fn responsive(&mut self, members: &[Member]) -> BTreeSet<MemberId> {
         let (sender, answers) = channel();
         for member in members {
             let (sender, dialer, member) = (sender.clone(), self.dialer.clone(), member.clone());
-            drop(std::thread::Builder::new().spawn(move || {
-                let answers =
-                    |url: &String| bootstrap::send(&dialer, url, Call::get(REPAIR_PATH, ASK_EVERY)).is_ok();
-                member
-                    .peer_urls
-                    .iter()
-                    .any(answers)
-                    .then(|| sender.send(member.id))
-            }));
+            drop(
+                std::thread::Builder::new()
+                    .spawn(move || has_leader(&dialer, &member, ASK_EVERY).map(|_| sender.send(member.id))),
+            );
         }
         drop(sender);
         std::iter::from_fn(|| answers.recv_timeout(ASK_EVERY).ok()).collect()
@@ -482,6 +487,10 @@ impl Sources for Others<'_> {
 
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
         let offer = self.call(member, Some(index))?;
+        if has_leader(self.dialer, member, NEEDED_AFTER).flatten().is_none() {
+            let text = "it may run Mainstay 1.2, which compares only keys";
+            return Err(Obstacle::Passing(text.to_owned()));
+        }
         serde_json::from_str(&offer).map_err(|error| Obstacle::Passing(error.to_string()))
     }
 
@@ -492,13 +501,12 @@ impl Sources for Others<'_> {
         // Once the transfer has begun, we wait without a time limit, because the transport ends a transfer that stalls.
         let mut is_receiving = false;
         let began = Instant::now();
-        // If the cluster has never had a leader during the copy, it may be waiting for this very repair.
-        let mut had_leader_at = None;
         loop {
-            match self.has_leader(member) {
-                Some(true) => had_leader_at = Some(Instant::now()),
+            match has_leader(self.dialer, member, NEEDED_AFTER).flatten() {
+                Some(true) => self.had_leader_at = Some(Instant::now()),
                 Some(false)
-                    if self.may_return && had_leader_at.is_some_and(|at| at.elapsed() > NEEDED_AFTER) =>
+                    if self.may_return
+                        && self.had_leader_at.is_some_and(|at| at.elapsed() > NEEDED_AFTER) =>
                 {
                     self.answers_by = Some(Instant::now());
                     return Err(Obstacle::Passing("the cluster needs our vote first".to_owned()));
@@ -556,7 +564,7 @@ impl Sources for Others<'_> {
                 Instant::now() + self.trial_pause,
                 saved.clone().err().unwrap_or(again),
             ));
-            self.trial_pause = (2 * self.trial_pause).min(TRIAL_PAUSE_MAX);
+            self.trial_pause = (8 * self.trial_pause).min(TRIAL_PAUSE_MAX);
         }
         saved.map(|end| (path, end))
     }

@@ -42,7 +42,7 @@ pub fn needless_outage(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
     }
 }
 
-/// While the others serve, a member with a full disk either accepts writes or lets no gRPC library connect, as if it had
+/// While the others serve, a member with a full disk or a damaged file either accepts writes or lets no gRPC library connect, as if it had
 /// exited like etcd. Those libraries go on using a member that answers with errors.
 pub fn trapped_clients(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
     if quorum(world).is_none() || world.is_replaced {
@@ -52,13 +52,20 @@ pub fn trapped_clients(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
         let since = Instant::now() - Duration::from_secs(2);
         world.members().into_iter().find(|at| {
             let machine = &world.machines[*at];
-            let is_only_full = machine.volume.is_full && !machine.is_in_doubt && !machine.is_cut();
-            is_only_full && latest_ack(world, *at, since).is_none() && admits_libraries(&machine.address)
+            let is_ailing = if machine.is_in_doubt {
+                machine.is_only_damaged
+            } else {
+                machine.volume.is_full
+            };
+            is_ailing
+                && !machine.is_cut()
+                && latest_ack(world, *at, since).is_none()
+                && admits_libraries(&machine.address)
         })
     };
     match outlasts_patience(world, trap) {
         Some(at) => Err(format!(
-            "{} has a full disk and accepts no writes, but still admits clients",
+            "{} has a bad disk and accepts no writes, but still admits clients",
             world.machines[at].name
         )),
         None => Ok(BTreeSet::new()),

@@ -1,6 +1,6 @@
 //! Keeps gRPC libraries away from a member that is only running so that it can explain itself.
 //!
-//! etcd doesn't listen until it has caught up, and exits when its disk is full. Its clients rely on that: they avoid a member
+//! etcd doesn't listen until it has caught up, and exits when its disk is full or its data unusable. Its clients rely on that: they avoid a member
 //! that they can't connect to, but go on using one that answers with errors. So in those states we don't complete the HTTP/2
 //! handshake until the client speaks, which our own commands and browsers do.
 
@@ -22,7 +22,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Admits the HTTP/2 clients of one front thread.
 pub(super) struct Door {
     shared: Arc<Shared>,
-    /// Whether we have sent our clients away because of a full disk.
+    /// Whether we have sent our clients away because of a full disk or bad data.
     is_shut: Cell<bool>,
     has_shut: Notify,
 }
@@ -44,7 +44,7 @@ impl Door {
         loop {
             sleep(LOOK_EVERY).await;
             let follows = ![MemberId::NONE, self.shared.member_id].contains(&status.leader());
-            let must_shut = follows && status.a_disk_is_full();
+            let must_shut = follows && (status.a_disk_is_full() || self.shared.distrusts_data().is_some());
             if !self.is_shut.replace(must_shut) && must_shut {
                 self.has_shut.notify_waiters();
             }

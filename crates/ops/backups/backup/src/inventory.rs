@@ -394,6 +394,16 @@ impl Inventory {
             .then_some(idle.time)
     }
 
+    /// Whether the log archive leads from `point` to the newest state.
+    pub fn continues(&self, point: Point) -> bool {
+        let ends_there = |file: &&LogFile| {
+            (file.to.index, file.to.revision, file.to.fingerprint)
+                == (point.index, point.revision, point.fingerprint)
+        };
+        let is_newest = |span: &Span<'_>| Some(span.to) == self.newest() && span.to.index > point.index;
+        (self.spans().iter()).any(|span| is_newest(span) && span.files.iter().any(ends_there))
+    }
+
     /// Whether `point` belongs to a history whose loss has been accepted.
     pub fn is_given_up(&self, point: Point) -> bool {
         self.losses

@@ -223,9 +223,9 @@ impl Situation {
     }
 
     /// Whether the operator still has to choose between a copy and a replacement. Without a target, confirming that the other
-    /// members are gone declares a replacement.
+    /// members are gone declares a replacement, except on a machine that has never had anything to do with them.
     pub fn lacks_purpose(&self) -> bool {
-        self.has_target && self.purpose.is_none()
+        (self.has_target || self.is_spare_machine()) && self.purpose.is_none()
     }
 
     /// Whether this machine has neither data nor the address of an old member.

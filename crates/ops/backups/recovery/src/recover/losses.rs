@@ -35,7 +35,7 @@ impl Recovery<'_> {
         }
         for loss in losses
             .into_iter()
-            .filter(|loss| loss.end.revision > EMPTY_REVISION)
+            .filter(|loss| loss.end.revision > EMPTY_REVISION && !inventory.continues(loss.end))
         {
             let flags = match ClusterId(loss.cluster_id) == cluster_id {
                 true => inventory.flag_for(loss.end),

@@ -47,6 +47,12 @@ pub(super) struct Sources {
     pub loses_authentication: bool,
 }
 
+/// Opens a backup target in such a way that a missing volume doesn't look empty.
+fn open_target(url: &str, data_dir: &Path) -> Result<Location, Error> {
+    let location = Location::open(url)?;
+    Ok(backup::Guard::load(data_dir, &location).protect(location))
+}
+
 impl Recovery<'_> {
     pub(super) fn read_sources(&mut self) -> Result<(), Error> {
         if self.sources.is_read {
@@ -124,8 +130,7 @@ impl Recovery<'_> {
         let Some(url) = &self.options.backup_target else {
             return Ok(None);
         };
-        let location = Location::open(url)?;
-        let location = backup::Guard::load(&self.dirs.data, &location).protect(location);
+        let location = open_target(url, &self.dirs.data)?;
         let cluster_id = match (self.seen.local.cluster_id, self.options.backup_cluster.as_deref()) {
             (Some(own), None) => own.0,
             // Nothing connects a snapshot file with any cluster in the target.
@@ -205,7 +210,8 @@ impl Recovery<'_> {
             return;
         }
         let url = settings.target.clone();
-        let read = move || Location::open(&url).ok()?.replacements().ok();
+        let data_dir = self.dirs.data.clone();
+        let read = move || open_target(&url, &data_dir).ok()?.replacements().ok();
         match doctor_host::MayHang::new().within(PATIENCE, read).flatten() {
             Some(records) => self.seen.replacements.extend(records.after(own.0).into_iter().map(ClusterId)),
             None => self.warn(

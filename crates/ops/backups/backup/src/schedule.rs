@@ -58,9 +58,13 @@ impl Schedule {
     /// How long the member `own` waits for its turn in each period. `running` lists the other members that it is
     /// connected to. Followers go first, in order of ID, and the leader goes last.
     pub fn delay(&self, own: MemberId, leader: MemberId, running: &[MemberId]) -> Duration {
-        let earlier = Schedule::place(own, leader, running);
+        self.turn(running) * Schedule::place(own, leader, running)
+    }
+
+    /// How long each member's turn lasts.
+    pub(crate) fn turn(&self, running: &[MemberId]) -> Duration {
         // Shorten the turns if necessary, so that the last one starts no later than halfway through the period.
-        TURN_MAX.min(self.interval() / (2 * running.len().max(1)) as u32) * earlier
+        TURN_MAX.min(self.interval() / (2 * running.len().max(1)) as u32)
     }
 
     /// The number of members whose turn comes before that of `own`.

@@ -190,14 +190,14 @@ fn the_rate_limit_is_lifted_only_if_much_wal_waits_for_the_backup() {
         assert!(leader.until(1, answer).is_none());
         leader.apply(11, 6);
         leader.seen.applied_bytes = bytes;
-        assert!(leader.until(1, answer).is_none());
+        assert_eq!(leader.until(1, answer).is_some(), has_chain);
         assert_eq!(leader.archiver.must_hurry(), expected, "{has_chain} {bytes}");
     }
 }
 
 #[test]
 fn a_large_backlog_is_uploaded_before_the_interval_ends() {
-    for (bytes, seconds) in [(1999, 55), (2000, 0)] {
+    for (bytes, seconds) in [(999, 45), (1000, 0)] {
         let (mut leader, end) = (Leader::new(), file(OWN, 5));
         let answer = |action: &Action| match action {
             Action::Prune(_) => Some(Outcome::Pruned(Vec::new())),

@@ -229,11 +229,17 @@ impl Uploader {
         let Some(end) = &self.end else {
             return seen.is_ready || seen.is_readable;
         };
+        // The turns go the other way round than for backups. A follower can't tell how far it lags, and would misdate entries.
+        let others = seen.running.iter().filter(|id| **id != seen.own).count() as u32;
+        let place = others - cx.place();
         let share = cx.options.backlog_bytes / seen.running.len().max(1) as u64;
-        if samples.backlog_bytes() >= cx.options.backlog_bytes + share * u64::from(cx.place()) {
+        if samples.backlog_bytes() >= cx.options.backlog_bytes + share * u64::from(place) {
             return true;
         }
-        match cx.delay(&self.schedule) {
+        match seen
+            .is_connected()
+            .then(|| self.schedule.turn(&seen.running) * place)
+        {
             // This member applied these entries late, so it doesn't know when they were written. Another member may
             // know, so we give the others one interval to upload the entries first.
             _ if oldest.sample.is_late && seen.has_peers => {

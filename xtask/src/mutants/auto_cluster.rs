@@ -6,8 +6,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "form a cluster after a single round",
         "crates/ops/cluster/auto-cluster/src/newcomer.rs",
-        "self.tickets != before ||",
-        "(before.is_some() && false) ||",
+        "if self.tickets != before {",
+        "if before.is_some() && false {",
         "auto-cluster/lib newcomer",
     ),
     mutant(

@@ -242,6 +242,7 @@ impl World {
             if matches!(event, Event::Tick) && now > calm_from + 2 * TIMEOUT_MS {
                 match self.is_settled() {
                     Err(violation) if now > calm_from + CALM_MS => return Err(violation),
+                    Err(notes) if notes.contains("can only join if it lists") => self.list_a_voter(),
                     Err(_) => {}
                     Ok(()) => break,
                 }
@@ -367,6 +368,18 @@ impl World {
             self.within(5_000, Event::NewList(at));
         }
         self.note(None, format!("the list is now {:?}", self.list));
+    }
+
+    /// Follows the advice for an operator who has replaced all members in the list at once.
+    fn list_a_voter(&mut self) {
+        let is_voter = |at: &usize| self.voters().any(|voter| Some(voter.id) == self.id_of(*at));
+        let voters = Vec::from_iter((0..MACHINES).filter(is_voter));
+        if let Some(&at) = voters.first()
+            && voters.iter().all(|at| !self.list.contains_key(&name_of(*at)))
+        {
+            self.list.insert(name_of(at), self.machines[at].url.clone());
+            (0..MACHINES).for_each(|at| self.after(0, Event::NewList(at)));
+        }
     }
 
     fn new_list(&mut self, at: usize) {

@@ -45,6 +45,8 @@ pub struct Newcomer {
     /// The last member with data that has asked us.
     caller: Option<Caller>,
     ticket_is_spent: bool,
+    /// When we first saw the current `tickets`. All their owners have been listening since then.
+    empty_since: Duration,
     start: Option<Start>,
 }
 
@@ -123,6 +125,7 @@ impl Newcomer {
             answers: BTreeMap::new(),
             promised_round: 0,
             tickets: None,
+            empty_since: Duration::ZERO,
             caller: None,
             ticket_is_spent: false,
             start: None,
@@ -185,7 +188,7 @@ impl Newcomer {
         self.round += 1;
         let mut peers = self.list.clone();
         peers.remove(&self.name);
-        // If the list replaces all members at once, we can only find the cluster by asking back.
+        // A cluster that calls us may not be in our list. It can tell us why we are waiting.
         let has_data = |name| self.answers.get(name)?.report()?.running();
         if let Some(Caller {
             name, url: Some(url), ..
@@ -237,7 +240,10 @@ impl Newcomer {
             Ok(tickets) => self.tickets = Some(tickets),
             Err(reason) => return self.wait(reason),
         }
-        if self.tickets != before || now < LISTEN {
+        if self.tickets != before {
+            self.empty_since = now;
+        }
+        if now < self.empty_since + LISTEN {
             return self.wait("no member has data, and the members are confirming that".to_owned());
         }
         match self.own.target {

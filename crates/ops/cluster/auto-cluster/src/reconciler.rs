@@ -127,9 +127,9 @@ impl Reconciler {
         if let Some(reason) = fence.reason().filter(|reason| !may_grow(reason)) {
             return Step::Wait(format!("{} refuses writes, because {reason}", survey.own.name));
         }
-        if fence.reason().is_some() && cluster.would_grow_empty_beside_target() {
+        if fence.reason().is_some() && cluster.would_grow_empty() {
             return Step::Wait(format!(
-                "{0} has a cluster of its own that never held a key, and the backup target may have the real data; stop {0}, \
+                "{0} has a cluster of its own that never held a key, and the real data may be elsewhere; stop {0}, \
                  move its data directory away, and start it again",
                 survey.own.name
             ));
@@ -340,11 +340,10 @@ impl<'a> Cluster<'a> {
         (self.survey.own.list.values()).all(|url| known().any(|report| report.url == *url))
     }
 
-    /// Whether admitting the newcomers would get around their check of the backup target, without bringing them any keys.
-    fn would_grow_empty_beside_target(&self) -> bool {
+    /// Whether admitting the newcomers would get around their checks for older data, without bringing them any keys.
+    fn would_grow_empty(&self) -> bool {
         let is_empty = self.own.store.is_some_and(|(_, _, revision)| revision.0 <= 1);
-        let mut newcomers = self.newcomers.iter().filter_map(|report| report.empty());
-        self.own.is_ready && is_empty && newcomers.any(|newcomer| newcomer.target.is_some())
+        self.own.is_ready && is_empty && !self.newcomers.is_empty()
     }
 
     fn is_silent(&self, member: &Member) -> bool {
@@ -430,11 +429,12 @@ impl<'a> Cluster<'a> {
     fn refusal(&self, newcomer: &Report) -> Option<String> {
         let Report { name, url, .. } = newcomer;
         let lists_it = |report: &Report| report.list.get(name) == Some(url);
-        // A copy may well have been given the list of its original, whose members are empty after they have lost a disk.
-        let mut our_urls = self.own.members.iter().flat_map(|member| &member.peer_urls);
-        if self.own.standing.is_copy && !our_urls.any(|ours| newcomer.list.values().any(|url| url == ours)) {
+        // Both sides have to name each other. Our list may be a copy of another cluster's, or name a machine that has been reused.
+        let our_urls = self.own.members.iter().flat_map(|member| &member.peer_urls);
+        let mut our_urls = our_urls.chain(self.reports.values().map(|report| &report.url));
+        if !our_urls.any(|ours| ours != url && newcomer.list.values().any(|listed| listed == ours)) {
             return Some(format!(
-                "this cluster is a copy, so {name}={url} can only join if it lists one of its members"
+                "{name}={url} can only join if it lists one of this cluster's members"
             ));
         }
         let mut own = self.survey.own.list.iter();

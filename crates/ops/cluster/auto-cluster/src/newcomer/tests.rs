@@ -51,7 +51,18 @@ fn round(newcomer: &mut Newcomer, b: Answer, c: Answer) -> Action {
     let number = newcomer.begin_round(list()).number;
     newcomer.handle_answer(number, "b", b);
     newcomer.handle_answer(number, "c", c);
-    newcomer.end_round(LATER)
+    newcomer.end_round(LATER + LISTEN * (number - 1) as u32)
+}
+
+#[test]
+fn the_last_member_to_start_gets_its_time_to_listen_too() {
+    let mut a = newcomer("a", 1);
+    for (after, waits) in [(Duration::ZERO, true), (LISTEN / 2, true), (LISTEN, false)] {
+        let number = a.begin_round(list()).number;
+        a.handle_answer(number, "b", answer(empty("b", 2)));
+        a.handle_answer(number, "c", answer(empty("c", 3)));
+        assert_eq!(a.end_round(LATER + after) == Action::Wait, waits);
+    }
 }
 
 #[test]

@@ -108,14 +108,13 @@ fn a_minority_only_grows_if_no_other_cluster_can_be_waiting() {
 }
 
 #[test]
-fn a_copy_leaves_the_empty_members_of_its_original_alone() {
-    for (processes, wanted) in [
-        ("a:abc b:bcd!", "this cluster is a copy"),
-        ("a:abc b:abc!", "added b"),
+fn a_cluster_leaves_the_empty_members_of_another_list_alone() {
+    for (members, processes, wanted) in [
+        ("a", "a:abc b:bcd!", "can only join"),
+        ("abc", "a:abc b:abc c:cde!", "can only join"),
+        ("a", "a:abc b:abc!", "added b"),
     ] {
-        let mut fence = Fence::default();
-        fence.standing.is_copy = true;
-        let found = next_with(fence, "a", processes, 0);
+        let found = next(members, processes, 0);
         assert!(found.contains(wanted), "{processes}: {found}");
     }
 }

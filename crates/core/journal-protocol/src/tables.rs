@@ -195,6 +195,11 @@ impl Tables {
         }
     }
 
+    /// Deletes all rows but the last, as a careless administrator might. For tests.
+    pub fn delete_old_rows(&mut self) {
+        self.log = self.log.pop_last().into_iter().collect();
+    }
+
     /// The checks of both steps of a round.
     fn admit(&self, caller: &Caller) -> Option<&Cluster> {
         let cluster = self.cluster.as_ref().filter(|cluster| cluster.halt.is_none())?;

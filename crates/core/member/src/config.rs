@@ -126,6 +126,8 @@ pub struct Config {
     /// Whether the data file is known to be damaged, and couldn't be repaired. If the member can't load its keys, it then
     /// starts [sidelined](crate::Shared::is_sidelined), provided that other voters can use its vote.
     pub expects_damage: bool,
+    /// Whether a serving journal has turned this member away, which a restart of the database must not undo.
+    pub is_stranger_to_journal: bool,
     /// `--downgrade-check-time`.
     pub downgrade_check_time: Duration,
     /// `--watch-progress-notify-interval`.
@@ -257,6 +259,7 @@ impl Default for Config {
             corrupt_check_time: Duration::ZERO,
             compact_hash_check_time: Duration::ZERO,
             expects_damage: false,
+            is_stranger_to_journal: false,
             data_check_interval: Duration::from_secs(24 * 3600),
             downgrade_check_time: Duration::from_secs(5),
             watch_progress_interval: Duration::from_secs(600),

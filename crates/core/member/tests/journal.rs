@@ -886,6 +886,16 @@ fn a_member_that_has_run_on_a_copy_of_the_database_cannot_halt_the_original() {
 }
 
 #[test]
+fn a_new_member_does_not_halt_a_journal_whose_old_rows_were_deleted() {
+    let mut cluster = Cluster::of(1);
+    cluster.call(0, put("k", "1")).unwrap();
+    cluster.tables.delete_old_rows();
+    let started = cluster.start(MemDisk::new().shared());
+    assert!(matches!(started, Err(Error::Journal(error)) if error.kind == ErrorKind::Damaged));
+    cluster.call(0, put("k", "2")).unwrap();
+}
+
+#[test]
 fn frequent_outages_keep_no_short_lease_alive() {
     let mut cluster = Cluster::of(1);
     cluster.call(0, grant(1, 5)).unwrap();

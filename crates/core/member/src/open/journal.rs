@@ -172,6 +172,7 @@ pub fn prepare(
                     Err(error) => return Err(error),
                 }
             };
+            refuse_gap(engine, &position)?;
             if let Some(reason) = reason_to_keep(disk, engine, &path, found, &loader.path, &position)? {
                 set_aside(disk, config, reason, unix_ms, log)?;
             }
@@ -210,11 +211,26 @@ pub fn prepare(
     })
 }
 
+/// A member that went on from a snapshot whose row is missing would take that for a lost commit, and halt the journal.
+fn refuse_gap(engine: &mut dyn Engine, snapshot: &Position) -> Result<(), Error> {
+    let message = "the journal's log doesn't continue its snapshot, so somebody has deleted rows. Only the running members have \
+        all the data now: take a snapshot of one, and load it with 'mainstay journal import --replace'";
+    match engine.locate(snapshot, snapshot.index).map_err(Error::Journal)? {
+        Located::Missing => Err(Error::Journal(journal_protocol::Error::new(
+            ErrorKind::Damaged,
+            message,
+        ))),
+        Located::At(_) | Located::Trimmed => Ok(()),
+    }
+}
+
 /// A cache with rows that the log lacks normally halts the journal. But it may just as well come from a copy of the database,
 /// so a cluster that is serving can only be halted by one of its own members. Any other waits, because the answer may also have
 /// come from a former primary.
 fn refuse_stranger(journal: &Description, predecessor: MemberId, config: &Config) -> Result<(), Error> {
-    let is_serving = journal.halt.is_none() && journal.is_gate_open && !journal.members.is_empty();
+    let is_serving = journal.halt.is_none()
+        && (journal.is_gate_open || config.is_stranger_to_journal)
+        && !journal.members.is_empty();
     if !is_serving || journal.members.iter().any(|member| member.id == predecessor) {
         return Ok(());
     }

@@ -148,6 +148,7 @@ pub fn open(
                     ErrorKind::Damaged => WARN_EVERY,
                     // A new connection may lead to a newer primary, but each attempt reads the whole data file.
                     ErrorKind::LacksWrites => {
+                        config.is_stranger_to_journal = true;
                         engine = journal::Postgres::new(settings).map_err(Error::Journal)?;
                         starting.began.elapsed().min(2 * WARN_EVERY)
                     }

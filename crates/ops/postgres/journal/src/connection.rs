@@ -31,6 +31,10 @@ pub(crate) const APPEND: &str = "append";
 /// own. PostgreSQL evaluates this condition before anything else.
 pub(crate) const WITH_LOCK_TIMEOUT: &str = " WHERE (SELECT set_config('lock_timeout', '3s', true)) <> ''";
 
+/// Makes the server notice a connection that we have closed during a network fault. It would otherwise hold a slot for hours.
+const PROBE_CLIENT: &str =
+    "SET tcp_keepalives_idle = 2; SET tcp_keepalives_interval = 2; SET tcp_keepalives_count = 60; ";
+
 /// How often a member looks for a second primary, if nothing else would keep its own from accepting writes.
 const LOOK_AROUND_EVERY: Duration = Duration::from_secs(30);
 
@@ -201,13 +205,10 @@ impl Connection {
             if must_check {
                 check_format(session, settings).await?;
                 if is_main && (!session.is_pooled || session.pooler_notifies == Some(true)) {
-                    // Notifications only save time, so we can do without them.
-                    drop(
-                        session
-                            .client
-                            .batch_execute(&format!("LISTEN {}", settings.quoted_schema()))
-                            .await,
-                    );
+                    let probes = if session.is_pooled { "" } else { PROBE_CLIENT };
+                    let script = format!("{probes}LISTEN {}", settings.quoted_schema());
+                    // Both only save time, so we can do without them.
+                    drop(session.client.batch_execute(&script).await);
                 }
             }
             run(session, settings, calls, commit, is_main).await

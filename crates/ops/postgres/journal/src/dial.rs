@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use futures_util::future::{BoxFuture, select_ok};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use journal_protocol::{Error, ErrorKind, retry_pause};
 use mutex::lock;
@@ -79,9 +79,12 @@ impl Dialer {
     pub(crate) async fn primary(self) -> Result<Session, Error> {
         let began = Instant::now();
         let count = self.settings.hosts.len();
-        let mut deadline = began + self.settings.connect_timeout;
+        let end = began + self.settings.connect_timeout;
+        // An attempt that has a session hands it over by `end`.
+        let mut deadline = end + OTHERS_PATIENCE;
         lock(&self.errors).fill(None);
-        let mut attempts = FuturesUnordered::from_iter((0..count).map(|at| self.attempt(at, Duration::ZERO)));
+        let mut attempts =
+            FuturesUnordered::from_iter((0..count).map(|at| self.attempt(at, Duration::ZERO, end)));
         let mut primaries = Vec::new();
         let mut is_silent = vec![true; count];
         while is_silent.contains(&true)
@@ -99,7 +102,7 @@ impl Dialer {
                     let is_retryable = error.kind != ErrorKind::Misconfigured;
                     lock(&self.errors)[at] = Some(error);
                     if is_retryable {
-                        attempts.push(self.attempt(at, retry_pause(began.elapsed()).max(PROBE_PAUSE)));
+                        attempts.push(self.attempt(at, retry_pause(began.elapsed()).max(PROBE_PAUSE), end));
                         continue;
                     }
                     self.silence_limit()
@@ -193,7 +196,7 @@ impl Dialer {
     ///
     /// A host that doesn't answer may just be slow, or its name or address may move to another server meanwhile. So we
     /// keep waiting for the first connection, and make one short attempt after the other beside it.
-    async fn attempt(&self, at: usize, pause: Duration) -> (usize, Result<Session, Error>) {
+    async fn attempt(&self, at: usize, pause: Duration, end: Instant) -> (usize, Result<Session, Error>) {
         if !pause.is_zero() {
             sleep(pause).await;
         }
@@ -204,19 +207,33 @@ impl Dialer {
             loop {
                 sleep_until(begin).await;
                 begin = Instant::now() + limit;
-                if let Ok(Ok(session)) = timeout(limit, self.open(host)).await {
-                    return session;
+                if let Ok(Ok(first)) = timeout(limit, self.open(host)).await {
+                    return first;
                 }
             }
         };
-        tokio::select! {
-            result = self.open(host) => (at, result),
-            session = further => (at, Ok(session)),
+        let (session, others) = tokio::select! {
+            result = self.open(host) => match result {
+                Ok(first) => first,
+                Err(error) => return (at, Err(error)),
+            },
+            first = further => first,
+        };
+        let mut others = FuturesUnordered::from_iter(others);
+        let until = end.min(Instant::now() + self.patience(&session));
+        let mut primaries = vec![session];
+        while let Ok(Some(result)) = timeout_at(until, others.next()).await {
+            primaries.extend(result);
         }
+        (at, Ok(self.best(primaries).expect("one primary has answered")))
     }
 
-    /// Tries all addresses of a host, because one name may stand for the primary and its standbys.
-    async fn open(&self, host: &Host) -> Result<Session, Error> {
+    /// Tries all addresses of a host, because one name may stand for the primary and its standbys. Returns the first primary,
+    /// and the attempts that are still open.
+    async fn open<'a>(
+        &'a self,
+        host: &'a Host,
+    ) -> Result<(Session, Vec<BoxFuture<'a, Result<Session, Error>>>), Error> {
         let began = Instant::now();
         let addresses: Vec<Option<SocketAddr>> = match host.address {
             Some(address) => vec![Some((address, host.port).into())],
@@ -230,27 +247,16 @@ impl Dialer {
         if addresses.is_empty() {
             return Err(unavailable(format!("{host} has no address")));
         }
-        let mut attempts = Vec::new();
+        let mut attempts = Vec::<BoxFuture<'a, _>>::new();
         for address in addresses {
-            attempts.push(Box::pin(Session::open(
-                &self.settings,
-                host,
-                address,
-                self.notifications.as_ref(),
-            )));
+            attempts.push(Box::pin(async move {
+                let mut session =
+                    Session::open(&self.settings, host, address, self.notifications.as_ref()).await?;
+                session.connect_time = began.elapsed();
+                Ok(session)
+            }));
         }
-        let (mut session, others) = select_ok(attempts).await?;
-        session.connect_time = began.elapsed();
-        let mut others = FuturesUnordered::from_iter(others);
-        let until = Instant::now() + self.patience(&session);
-        let mut primaries = vec![session];
-        while let Ok(Some(result)) = timeout_at(until, others.next()).await {
-            if let Ok(mut other) = result {
-                other.connect_time = began.elapsed();
-                primaries.push(other);
-            }
-        }
-        Ok(self.best(primaries).expect("one primary has answered"))
+        select_ok(attempts).await
     }
 
     /// Finds out whether a pooler passes notifications on. One in transaction mode doesn't, and would log a warning for
@@ -266,7 +272,7 @@ impl Dialer {
             {
                 return Some(false);
             }
-            let other = self.open(&session.host).await.ok()?;
+            let (other, _) = self.open(&session.host).await.ok()?;
             other
                 .client
                 .batch_execute(&format!("NOTIFY {channel}"))

@@ -11,8 +11,10 @@ use serde_json::{Map, Value, json};
 
 use crate::key::{Key, Method, SignError};
 
-/// The name of the claim for [`Claims::binding`]. Mainstay 1.2 has another format under `x-mainstay`.
+/// The name of the claim for [`Claims::binding`].
 const BINDING: &str = "x-mainstay-binding";
+/// Mainstay 1.2 has used this name, and another format.
+const OLD_BINDING: &str = "x-mainstay";
 
 /// Signs and verifies tokens with one key.
 pub struct Jwt {
@@ -85,7 +87,11 @@ impl Jwt {
         Ok(Claims {
             user: user.ok_or(Refusal::Claim("username"))?.to_owned(),
             revision: revision.ok_or(Refusal::Claim("revision"))?,
-            binding: payload.get(BINDING).and_then(Value::as_str).map(str::to_owned),
+            binding: payload
+                .get(BINDING)
+                .or(payload.get(OLD_BINDING))
+                .and_then(Value::as_str)
+                .map(str::to_owned),
         })
     }
 }

@@ -59,6 +59,11 @@ pub(super) fn binding(cluster_id: u64, password_hash: &[u8]) -> String {
     )
 }
 
+/// The same claim as Mainstay 1.2 computes it.
+pub(super) fn old_binding(cluster_id: u64, password_hash: &[u8]) -> String {
+    gocompat::hex(&Sha256::digest([&cluster_id.to_be_bytes(), password_hash].concat())[..16])
+}
+
 /// The user of a request.
 pub(super) enum Identity {
     Known(Caller),
@@ -201,13 +206,18 @@ impl Frontend {
             return Ok(verified.clone());
         }
         let claims = self.shared.secrets.verify(token);
-        let cluster = format!("{:x}.", self.config.cluster_id);
-        let claims = claims.filter(|it| it.binding.as_ref().is_none_or(|it| it.starts_with(&cluster)));
         let claims = claims.ok_or_else(|| self.refuse_token(token))?;
-        let has_other_hash = claims.binding.is_some_and(|claimed| {
-            let hash = auth.password_hash(claims.user.as_bytes());
-            !hash.is_ok_and(|hash| binding(self.config.cluster_id, &hash) == claimed)
-        });
+        let cluster_id = self.config.cluster_id;
+        let hash = auth.password_hash(claims.user.as_bytes()).ok();
+        let has_other_hash = match claims.binding {
+            Some(claimed) if claimed.starts_with(&format!("{cluster_id:x}.")) => {
+                hash.is_none_or(|hash| binding(cluster_id, &hash) != claimed)
+            }
+            Some(claimed) if hash.is_none_or(|hash| old_binding(cluster_id, &hash) != claimed) => {
+                return Err(self.refuse_token(token));
+            }
+            _ => false,
+        };
         let caller = Caller {
             user: claims.user.into(),
             revision: claims.revision,

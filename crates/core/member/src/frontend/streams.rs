@@ -666,8 +666,14 @@ impl Frontend {
 
     /// Starts reading a range stream, whose read index (if it needs one) has now been applied.
     pub(super) fn range_stream_may_read(&mut self, token: Token) {
+        // Users or roles may have changed during the wait.
+        let context = self.streams.get(&token).map(|stream| stream.context.clone());
+        let identity = context.map(|context| self.identify(&context, true));
         if let Some(stream) = self.streams.get_mut(&token) {
             stream.wait = None;
+            if let Some(Ok(Identity::Known(caller))) = identity {
+                stream.caller = caller;
+            }
         }
         self.read_ahead(token);
     }

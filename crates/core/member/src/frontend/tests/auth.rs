@@ -1255,6 +1255,22 @@ fn a_signed_token_with_a_future_revision_counts_only_if_the_member_reaches_it() 
 }
 
 #[test]
+fn a_token_of_version_1_2_stays_bound_to_its_password() {
+    let (mut rig, mut users) = (rig(true), Users::new());
+    users.enable();
+    rig.set_auth(&users);
+    for (hash, is_valid) in [("#pw", true), ("#old", false)] {
+        let token = format!(
+            "signed a {} {}",
+            users.auth().revision(),
+            identity::old_binding(0, hash.as_bytes())
+        );
+        let outcome = rig.call_with(1, Method::Status, &(), with_token(&token));
+        assert_eq!(matches!(outcome, Outcome::Done(Ok(_))), is_valid);
+    }
+}
+
+#[test]
 fn a_signed_token_is_bound_to_its_cluster_and_its_password() {
     let (mut rig, mut users) = (rig(true), Users::new());
     users.enable();

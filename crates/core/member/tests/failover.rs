@@ -283,6 +283,18 @@ fn silence_does_not_count_while_a_member_would_fail_its_writes() {
     }
 }
 
+/// A write as etcd forwards it.
+fn unbound_proposal(trio: &mut Trio, from: usize, to: usize) -> raft::Message {
+    let mut message = raft::Message::new(raft::MessageKind::Propose, trio.id(to), trio.id(from), Term::ZERO);
+    let mut request = put("k", "");
+    request.header.get_or_insert_default().id = trio.members[from].next_id();
+    message.entries = vec![raft::Entry {
+        data: request.encode_to_vec().into(),
+        ..raft::Entry::default()
+    }];
+    message
+}
+
 #[test]
 fn a_late_write_does_not_take_effect_after_its_term() {
     for (is_bound, writes) in [(true, 0), (false, 1)] {
@@ -290,21 +302,10 @@ fn a_late_write_does_not_take_effect_after_its_term() {
         let old = trio.leader();
         let (follower, to) = ((old + 1) % 3, trio.id((old + 2) % 3));
         let before = revision(&trio, follower);
-        let mut late = raft::Message::new(
-            raft::MessageKind::Propose,
-            trio.id(old),
-            trio.id(follower),
-            Term::ZERO,
-        );
+        let mut late = unbound_proposal(&mut trio, follower, old);
         if is_bound {
             late.log_term = trio.members[old].member.shared.raft_status.term();
         }
-        let mut request = put("k", "");
-        request.header.get_or_insert_default().id = trio.members[follower].next_id();
-        late.entries = vec![raft::Entry {
-            data: request.encode_to_vec().into(),
-            ..raft::Entry::default()
-        }];
         (trio.members[old].queues).to_raft(ToRaft::Requests(vec![RaftRequest::TransferLeader { to }]));
         trio.settle();
         trio.members[old].queues.to_raft(ToRaft::Peer(Box::new(late)));
@@ -545,6 +546,88 @@ fn a_leader_with_a_stuck_disk_hands_over_although_it_reaches_only_one_follower()
     trio.members[leader].propose(put("k", ""));
     trio.pass(Duration::from_secs(8));
     assert_eq!(trio.leader_of(far), Some(near));
+}
+
+#[test]
+fn a_leader_with_a_stuck_disk_hands_over_although_a_follower_needs_a_snapshot() {
+    let mut trio = Trio::start(|config| (config.snapshot_count, config.snapshot_catchup_entries) = (5, 1));
+    let leader = trio.leader();
+    let [near, far] = others(leader);
+    trio.paused.insert(far);
+    trio.pass(Duration::from_secs(70));
+    (0..20).for_each(|_| trio.call(leader, put("k", "")));
+    trio.pass(Duration::from_secs(3));
+    (
+        trio.members[leader].wal_is_frozen,
+        trio.members[leader].apply_is_frozen,
+    ) = (true, true);
+    trio.members[leader].propose(put("k", ""));
+    trio.paused.clear();
+    trio.pass(Duration::from_secs(5));
+    assert_eq!(trio.leader_of(far), Some(leader));
+    trio.pass(Duration::from_secs(3));
+    assert_eq!(trio.leader_of(far), Some(near));
+}
+
+#[test]
+fn a_stopping_leader_avoids_a_successor_with_a_full_disk() {
+    for which in 0..2 {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        let (full, fit) = (others(old)[which], others(old)[1 - which]);
+        (trio.members[full].queues).to_raft(ToRaft::DiskFull(FullDisk::DataFile, true));
+        trio.pass(Duration::from_millis(500));
+        trio.members[old].queues.to_raft(ToRaft::Stop);
+        trio.settle();
+        assert_eq!(trio.leader_of(fit), Some(fit));
+    }
+}
+
+#[test]
+fn the_write_of_an_etcd_follower_waits_for_a_leader_until_its_timeout() {
+    for (seconds, writes) in [(1, 1), (8, 0)] {
+        let mut trio = Trio::start(|_| ());
+        let old = trio.leader();
+        let before = revision(&trio, old);
+        trio.paused.extend(others(old));
+        trio.until("there is no leader", |trio| trio.leader_of(old).is_none());
+        let proposal = unbound_proposal(&mut trio, others(old)[0], old);
+        trio.members[old].queues.to_raft(ToRaft::Peer(Box::new(proposal)));
+        trio.pass(Duration::from_secs(seconds));
+        trio.paused.clear();
+        trio.pass(Duration::from_secs(6));
+        assert_eq!(revision(&trio, old), before + writes);
+    }
+}
+
+#[test]
+fn only_renewals_that_etcd_may_have_forwarded_can_use_a_recent_round() {
+    for (has_etcd, origin, age_ms, is_served) in [
+        (true, Origin::Peer, 200, true),
+        (true, Origin::Peer, 600, false),
+        (true, Origin::Client, 200, false),
+        (false, Origin::Peer, 200, false),
+    ] {
+        let mut trio = Trio::start(|_| ());
+        let leader = trio.leader();
+        let (shared, other) = (&trio.members[leader].member.shared, trio.id(others(leader)[0]));
+        shared.set_active([(other, trio.now)].into());
+        shared.set_knows_replicas(other, trio.now, !has_etcd);
+        trio.call(leader, grant(7, 10));
+        trio.ask_renewal(leader, 7);
+        trio.settle();
+        trio.paused.extend(others(leader));
+        trio.pass(Duration::from_millis(age_ms));
+        let id = trio.members[leader].ask(|id| ApplyRequest::Leader {
+            id,
+            request: LeaderRequest::Renew { lease: LeaseId(7) },
+            origin,
+            caller: Default::default(),
+            auth_token: None,
+        });
+        trio.settle();
+        assert_eq!(trio.renewal(leader, id).is_some(), is_served);
+    }
 }
 
 #[test]

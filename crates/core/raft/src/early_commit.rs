@@ -45,6 +45,11 @@ impl Raft {
         peer.commits_early && peer.state == PeerState::Replicate && self.keeps_up(peer.id)
     }
 
+    /// Whether a follower keeps up, and is known not to have a [slow disk](Raft::set_disk_slow).
+    pub fn has_fit_disk(&self, id: MemberId) -> bool {
+        self.peer(id).is_some_and(|peer| self.is_prompt(peer))
+    }
+
     /// Whether a follower has lately stored this leader's entries within about a third of the election timeout.
     pub fn keeps_up(&self, id: MemberId) -> bool {
         let ticks_max = self.config.election_ticks.div_ceil(3);

@@ -73,6 +73,8 @@ pub(super) struct PendingRequests {
     applied: BTreeMap<LogIndex, Vec<PendingRequest>>,
     /// The read index request that shows whether this member still leads.
     confirming: Option<Confirming>,
+    /// When the last successful round of our leadership began.
+    confirmed_round_began: Option<Instant>,
     /// Requests waiting for the result of `confirming`.
     unconfirmed: Vec<PendingRequest>,
     /// Requests that arrived after the read index request in `confirming` was sent. Its answer can't prove that we
@@ -96,6 +98,7 @@ struct Confirming {
     attempts: Vec<u64>,
     /// The answer, which must be applied first, because a follower may have granted a lease before we knew of its commit.
     index: Option<LogIndex>,
+    began: Instant,
     retry_at: Instant,
     until: Instant,
 }
@@ -213,16 +216,30 @@ impl ApplyStage {
     /// Serves a request once leadership is confirmed. The caller must have applied every entry that was committed when
     /// the request arrived.
     fn serve_when_confirmed(&mut self, pending: PendingRequest, router: &dyn Router) {
-        if self.leads_alone() {
+        if self.leads_alone() || self.may_reuse_round(&pending) {
             return self.serve_request(pending, router);
         }
         self.leader_requests.unconfirmed_next.push(pending);
         self.confirm_leadership(router);
     }
 
+    /// An etcd follower forwards a client's renewals one at a time, and answers heartbeats only between its syncs. With a round
+    /// for each renewal, it would fall behind until leases expire. A recent round is as good for the expiry: any successor was
+    /// elected after that round began, and extends all leases by an election timeout.
+    fn may_reuse_round(&self, pending: &PendingRequest) -> bool {
+        let is_recent = |began| self.now < began + self.config.election_timeout() / 2;
+        let machine = &self.replica.machine;
+        // The successor may know leases that we don't.
+        matches!(pending.request, LeaderRequest::Renew { lease } if machine.leases().get(lease).is_some())
+            && pending.origin == Origin::Peer
+            && self.replica.lessor.is_primary()
+            && self.leader_requests.confirmed_round_began.is_some_and(is_recent)
+            && (machine.membership().members.keys()).any(|id| self.shared.knows_replicas(*id) == Some(false))
+    }
+
     /// Whether this member is the only voter, and so can skip confirming its leadership.
     ///
-    /// In a larger cluster we always confirm, because another member may have become leader without our knowledge,
+    /// In a larger cluster we confirm, because another member may have become leader without our knowledge,
     /// however recently we heard from a quorum. etcd only asks the quorum if its clock has stalled, so it can renew
     /// leases that another leader then revokes.
     fn leads_alone(&self) -> bool {
@@ -236,7 +253,11 @@ impl ApplyStage {
             return Ok(());
         };
         let auth = self.replica.machine.auth();
-        let caller = &pending.caller;
+        let caller = &mut pending.caller.clone();
+        // Only a signed token is tied to a revision. Others were valid a moment ago, and we check the current roles.
+        if caller.revision != 0 && !self.shared.signs_tokens && !auth.has_replaced(caller) {
+            caller.revision = auth.revision();
+        }
         auth.check_user(caller)?;
         let lease = self.replica.machine.leases().get(lease);
         let keys = lease.iter().flat_map(|lease| &lease.keys);
@@ -295,6 +316,7 @@ impl ApplyStage {
         requests.confirming = Some(Confirming {
             attempts: Vec::new(),
             index: None,
+            began: self.now,
             retry_at: self.now,
             until: self.now + self.config.request_timeout(),
         });
@@ -315,6 +337,7 @@ impl ApplyStage {
     /// If we have lost our quorum, the holders of short leases are sent away instead. etcd would have renewed those until now.
     pub(super) fn leadership_lost(&mut self, is_cut_off: bool, router: &dyn Router) {
         self.leader_requests.confirming = None;
+        self.leader_requests.confirmed_round_began = None;
         let mut waiting = std::mem::take(&mut self.leader_requests.unconfirmed);
         waiting.append(&mut self.leader_requests.unconfirmed_next);
         for pending in waiting {
@@ -352,7 +375,8 @@ impl ApplyStage {
         if index.is_none_or(|index| index > self.replica.machine.store().consistent().0) {
             return;
         }
-        self.leader_requests.confirming = None;
+        self.leader_requests.confirmed_round_began =
+            self.leader_requests.confirming.take().map(|round| round.began);
         for pending in std::mem::take(&mut self.leader_requests.unconfirmed) {
             match self.is_leader() && self.replica.lessor.is_primary() {
                 true => self.serve_request(pending, router),

@@ -72,6 +72,11 @@ impl InflightWrites {
         waiting.unwrap_or_default().max(self.last_duration)
     }
 
+    /// For how many ticks the oldest write has been waiting.
+    pub(crate) fn oldest_ticks(&self) -> u64 {
+        self.writes.front().map_or(0, |write| self.now - write.began)
+    }
+
     /// The memory that the writes occupy.
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes

@@ -147,8 +147,8 @@ impl RaftStage {
     /// electing a leader with a working disk (etcd issue 13527).
     ///
     /// A transfer needs a quorum of votes within an election timeout, and if they come later, the cluster has no leader. So we
-    /// only begin one if the voters that keep up are a quorum without us. Once our disk has hung for a whole request timeout,
-    /// we also count on the voters that we can't hear, because the successor may reach them. And if our clients' writes fail
+    /// only begin one if the voters that keep up are a quorum without us. Once a write has waited for a whole request timeout,
+    /// we also count on the voters that get no entries from us, because the successor may do better. And if our clients' writes fail
     /// anyway, it is enough that the others commit without us, however slowly.
     pub(super) fn transfer_from_stalled_disk(&mut self, router: &dyn Router) {
         if self.stop_state != StopState::Running
@@ -160,9 +160,10 @@ impl RaftStage {
         }
         let durable = self.raft.durable_index();
         let status = self.raft.status();
-        let is_stuck = !self.wal_full && self.inflight_writes.is_stalled(self.request_ticks);
+        let is_stuck = !self.wal_full && self.inflight_writes.oldest_ticks() > self.request_ticks;
         let may_vote = |peer: &&raft::PeerStatus| {
-            peer.id != status.id && (self.raft.keeps_up(peer.id) || is_stuck && !peer.recent_active)
+            let gets_no_entries = !peer.recent_active || peer.state == raft::PeerState::Snapshot;
+            peer.id != status.id && (self.raft.keeps_up(peer.id) || is_stuck && gets_no_entries)
         };
         let voters = status.peers.iter().filter(|peer| !peer.learner);
         let has_votes = 2 * voters.clone().filter(may_vote).count() > voters.count();
@@ -275,7 +276,11 @@ impl RaftStage {
         let is_alive =
             |peer: &raft::PeerStatus| peer.recent_active || peer.state == raft::PeerState::Replicate;
         // A successor that hasn't taken over may be frozen, so the next attempt goes to another one.
-        let another = pick_transferee(&status, |peer| is_alive(peer) && Some(peer.id) != asked);
+        let is_another = |peer: &raft::PeerStatus| is_alive(peer) && Some(peer.id) != asked;
+        let another = pick_transferee(&status, |peer| {
+            is_another(peer) && self.raft.has_fit_disk(peer.id)
+        })
+        .or_else(|| pick_transferee(&status, is_another));
         let is_removed = !self.raft.conf_state().voters.contains(&status.id);
         let has_term_begun = self.raft.term_at(self.raft.commit_index()) == Some(self.raft.term());
         match another.or_else(|| pick_transferee(&status, is_alive)) {

@@ -250,7 +250,7 @@ impl RaftStage {
         self.hold_after_pause(now);
         self.unapplied.note_applied(self.shared.applied());
         self.raft.set_announcing(!self.gathering.are_commits_fast(now));
-        self.raft.set_disk_slow(!self.is_wal_fit(self.tick / 4, now));
+        self.raft.set_disk_slow(!self.has_fit_disk(self.tick / 4, now));
         for input in inputs.drain(..) {
             for input in self.gathering.push(input) {
                 self.take(input, now, router);
@@ -258,6 +258,9 @@ impl RaftStage {
         }
         for input in self.gathering.take_due(self.leader_log(), now) {
             self.take(input, now, router);
+        }
+        for message in self.returns.release(&self.raft, now) {
+            self.take_message(message, now, router);
         }
         self.promote_waiting(now, router);
         self.proposals.propose_new(&mut self.raft, router);
@@ -450,6 +453,14 @@ impl RaftStage {
             silence.note_flags(&message, now);
         }
         let had_leader = self.raft.soft_state().leader != MemberId::NONE;
+        if message.kind == raft::MessageKind::Propose
+            && !had_leader
+            && self.shared.knows_replicas(from) != Some(true)
+        {
+            return self
+                .returns
+                .hold(message, now + self.tick * self.request_ticks as u32);
+        }
         match self.raft.step(message) {
             Ok(()) => {}
             Err(error) if error.is_fatal() => self.fail(&error, router),
@@ -484,11 +495,7 @@ impl RaftStage {
 
     /// An election takes several syncs in a row. On a slow or full disk, it would outlast the fault that it is meant to end.
     fn has_fit_disk(&self, latency_max: Duration, now: Instant) -> bool {
-        !self.file_full && self.is_wal_fit(latency_max, now)
-    }
-
-    fn is_wal_fit(&self, latency_max: Duration, now: Instant) -> bool {
-        !self.wal_full && self.inflight_writes.latency(now) <= latency_max
+        !self.file_full && !self.wal_full && self.inflight_writes.latency(now) <= latency_max
     }
 
     /// Even a leader that refuses connections may be alive, behind a proxy that is restarting.

@@ -6,6 +6,8 @@
 //!
 //! A leader that has been paused or cut off often gets the proposals just before the news of its successor. etcd's may see
 //! them in either order, so we also return those that arrived [shortly](crate::policy::out_of_touch) before that news.
+//!
+//! An etcd follower understands no return. So like etcd (node.go, run), we *hold* its proposals until there is a leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,11 +18,17 @@ use types::{MemberId, Term};
 
 use crate::raft_extensions;
 
+/// Beyond this, we drop the proposals of etcd's followers.
+const HELD_BYTES_MAX: usize = 16 << 20;
+
 pub(super) struct Returns {
     patience: Duration,
     /// The bound proposals that we have lately received as the leader of `term`, oldest first.
     recent: VecDeque<Received>,
     term: Term,
+    /// The held proposals, oldest first, each with the time at which its request has timed out.
+    held: VecDeque<(Instant, Message)>,
+    held_bytes: usize,
 }
 
 struct Received {
@@ -35,6 +43,8 @@ impl Returns {
             patience,
             recent: VecDeque::new(),
             term: Term::ZERO,
+            held: VecDeque::new(),
+            held_bytes: 0,
         }
     }
 
@@ -81,10 +91,38 @@ impl Returns {
         )
     }
 
+    pub(super) fn hold(&mut self, message: Message, until: Instant) {
+        if self.held_bytes < HELD_BYTES_MAX {
+            self.held_bytes += bytes_of(&message);
+            self.held.push_back((until, message));
+        }
+    }
+
+    /// The held proposals whose clients may still be waiting, once there is a leader.
+    pub(super) fn release(&mut self, raft: &Raft, now: Instant) -> Vec<Message> {
+        let expired = self.held.partition_point(|(until, _)| *until <= now);
+        for (_, message) in self.held.drain(..expired) {
+            self.held_bytes -= bytes_of(&message);
+        }
+        if raft.soft_state().leader == MemberId::NONE {
+            return Vec::new();
+        }
+        self.held_bytes = 0;
+        Vec::from_iter(self.held.drain(..).map(|(_, message)| message))
+    }
+
     fn forget_old(&mut self, now: Instant) {
         let old = self
             .recent
             .partition_point(|received| received.at + self.patience < now);
         self.recent.drain(..old);
     }
+}
+
+fn bytes_of(message: &Message) -> usize {
+    let entries = message
+        .entries
+        .iter()
+        .map(|entry| size_of_val(entry) + entry.data.len());
+    size_of_val(message) + message.context.len() + entries.sum::<usize>()
 }

@@ -58,15 +58,31 @@ fn hold_a_compacted_value(driver: &mut Driver, physical: bool) -> bbolt::Snapsho
 }
 
 #[test]
-fn the_alarm_stays_exactly_as_long_as_a_reader_fills_the_quota() {
+fn the_pages_that_a_reader_holds_do_not_count_against_the_quota() {
     let mut driver = start(&MemDisk::new(), 1_050_000);
     let reader = hold_a_compacted_value(&mut driver, true);
     let own = driver.member.shared.member_id.0;
     raise(&mut driver, own, AlarmType::Nospace);
-    assert_eq!(alarms_after(&mut driver, 30), 1);
-    drop(reader);
     assert_eq!(alarms_after(&mut driver, 30), 0);
     driver.call(put_sized("k", 500_000)).unwrap().unwrap();
+    drop(reader);
+}
+
+#[test]
+fn a_compaction_that_rewrites_every_page_needs_little_room() {
+    let mut driver = start(&MemDisk::new(), 0);
+    for number in 0..300 {
+        driver
+            .call(put_sized(&format!("kept{number}"), 60_000))
+            .unwrap()
+            .unwrap();
+        driver.call(put_sized("renewed", 100)).unwrap().unwrap();
+    }
+    driver.advance(Duration::from_secs(2));
+    let before = driver.member.views.load().db.size();
+    driver.call(compaction(601, true)).unwrap().unwrap();
+    let growth = driver.member.views.load().db.size() - before;
+    assert!(growth < before / 2, "{growth} of {before}");
 }
 
 #[test]

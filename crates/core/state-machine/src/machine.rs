@@ -349,7 +349,7 @@ impl Machine {
             Request::LeaseGrant(_) => quota::lease_cost(),
             _ => 0,
         };
-        let occupied = || self.store.db().size_occupied();
+        let occupied = || self.store.db().size_of_data();
         let fits = cost == 0 || occupied().is_none_or(|size| self.options.quota.available(size, cost));
         let answer = match request {
             Request::Put(put) => self.put(context, &put),

@@ -345,6 +345,12 @@ impl Db {
         self.inner.size_occupied(&lock(&self.inner.current).state)
     }
 
+    /// [`Db::size_in_use`], unless it is unknown for the same reasons as [`Db::size_occupied`].
+    #[must_use]
+    pub fn size_of_data(&self) -> Option<u64> {
+        self.inner.size_of_data(&lock(&self.inner.current).state)
+    }
+
     /// Updates [`Db::size_occupied`] to account for dropped snapshots, which otherwise happens only during a commit.
     /// Returns whether the size changed. Does nothing while a commit is in progress.
     pub fn recount_held_pages(&self) -> bool {
@@ -448,6 +454,10 @@ impl Inner {
     pub(crate) fn size_in_use(&self, state: &State) -> u64 {
         let free = state.free_pages.unwrap_or(0);
         (state.meta.high_water - free) * self.pager.page_size as u64
+    }
+
+    pub(crate) fn size_of_data(&self, state: &State) -> Option<u64> {
+        self.size_occupied(state).map(|_| self.size_in_use(state))
     }
 
     pub(crate) fn size_occupied(&self, state: &State) -> Option<u64> {

@@ -192,6 +192,12 @@ impl Snapshot {
         self.pin.inner.size_occupied(&self.pin.state)
     }
 
+    /// See [`Db::size_of_data`](crate::Db::size_of_data).
+    #[must_use]
+    pub fn size_of_data(&self) -> Option<u64> {
+        self.pin.inner.size_of_data(&self.pin.state)
+    }
+
     /// Streams the file as `Tx.WriteTo` of bbolt does. The stream has exactly [`Snapshot::size`] bytes.
     #[must_use]
     pub fn stream(&self) -> Stream {

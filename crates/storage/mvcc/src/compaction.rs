@@ -41,6 +41,7 @@ pub struct CompactionScan {
     progress: ScanProgress,
     db: Snapshot,
     deleted: Vec<Bytes>,
+    kept_bytes: usize,
 }
 
 /// A finished compaction.
@@ -77,6 +78,14 @@ struct ScanProgress {
 }
 
 impl CompactionScan {
+    /// A scan ends early once it has this many [`rewritten_bytes`](Self::rewritten_bytes).
+    pub const REWRITTEN_BYTES_MAX: usize = 2 << 20;
+
+    /// The size of the values that stay among the deleted rows. A commit may have to copy them all to new pages.
+    pub fn rewritten_bytes(&self) -> usize {
+        if self.has_deletions() { self.kept_bytes } else { 0 }
+    }
+
     pub(crate) fn has_deletions(&self) -> bool {
         !self.deleted.is_empty()
     }
@@ -96,7 +105,7 @@ impl CompactionScan {
         let mut next = cursor.seek(&progress.from.to_bytes())?;
         let mut from = progress.from;
         let mut passed = progress.passed;
-        let mut rows = 0;
+        let (mut rows, mut kept_bytes, mut has_more) = (0, 0, false);
         let mut hasher = progress.hasher.clone();
         let mut deleted = Vec::new();
         let mut copies = BytesMut::with_capacity(16 << 10);
@@ -110,7 +119,9 @@ impl CompactionScan {
                 .take_while(|kept| **kept < at.rev)
                 .count();
             let is_kept = progress.kept.get(passed) == Some(&at.rev);
-            if !is_kept {
+            if is_kept {
+                kept_bytes += value.len();
+            } else {
                 // The key is copied, because a slice would keep its page in memory.
                 copies.extend_from_slice(&key);
                 deleted.push(copies.split().freeze());
@@ -118,15 +129,17 @@ impl CompactionScan {
             hasher.row(at, is_kept, &key, &value);
             from = Rev::new(at.rev.main, at.rev.sub.saturating_add(1));
             rows += 1;
-            if rows == progress.batch_rows {
+            has_more =
+                rows == progress.batch_rows || kept_bytes >= Self::REWRITTEN_BYTES_MAX && !deleted.is_empty();
+            if has_more {
                 break;
             }
             next = cursor.next()?;
         }
         (progress.from, progress.passed, progress.hasher) = (from, passed, hasher);
         progress.deleted += deleted.len() as u64;
-        progress.finished = rows < progress.batch_rows;
-        self.deleted = deleted;
+        progress.finished = !has_more;
+        (self.deleted, self.kept_bytes) = (deleted, kept_bytes);
         Ok(())
     }
 }
@@ -225,6 +238,7 @@ impl Compactor {
                 progress: *progress,
                 db: db.clone(),
                 deleted: Vec::new(),
+                kept_bytes: 0,
             })),
         }
     }

@@ -383,7 +383,7 @@ impl Store {
             consistent,
             schedule,
             pending,
-            size_before: self.db.size_occupied().map(|_| self.db.size_in_use()),
+            size_before: self.db.size_of_data(),
             is_stamp_due: std::mem::take(&mut self.is_stamp_due),
         });
         Some(job)

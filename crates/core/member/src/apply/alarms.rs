@@ -97,9 +97,8 @@ impl ApplyStage {
             return;
         }
         self.alarms.check_at = Some(self.now + CHECK_EVERY);
-        // Use the same size that the quota check uses to refuse writes. It includes free pages that can't be reused yet
-        // because a long-running reader still needs them.
-        let occupied = self.replica.machine.store().db().size_occupied();
+        // Use the same size that the quota check uses to refuse writes.
+        let occupied = self.replica.machine.store().db().size_of_data();
         let quota = Quota::from_config(self.config.quota_backend_bytes).bytes_max();
         // A damaged member leaves the quota to the others.
         let has_space = self.shared.counters.data_file_damaged.get() > 0

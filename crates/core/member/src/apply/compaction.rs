@@ -32,6 +32,8 @@ pub(super) struct Compaction {
     scanning: bool,
     /// The last compaction that has finished, as long as its deletions aren't in the data file.
     uncommitted: Option<Revision>,
+    /// The [`mvcc::CompactionScan::rewritten_bytes`] of the next commit, for which the file may have to grow.
+    rewritten_bytes: usize,
     started: Instant,
     scan_started: Instant,
 }
@@ -43,6 +45,7 @@ impl Compaction {
             next: Some(now),
             scanning: false,
             uncommitted: None,
+            rewritten_bytes: 0,
             started: now,
             scan_started: now,
         }
@@ -86,7 +89,13 @@ impl ApplyStage {
             return;
         }
         let store = self.replica.machine.store();
-        if store.is_committing() && store.pending().ops >= PENDING_ROWS_MAX {
+        // Deletions are urgent until a commit has taken them.
+        if !store.pending().urgent {
+            self.replica.compaction.rewritten_bytes = 0;
+        }
+        if store.is_committing() && store.pending().ops >= PENDING_ROWS_MAX
+            || self.replica.compaction.rewritten_bytes >= mvcc::CompactionScan::REWRITTEN_BYTES_MAX
+        {
             self.replica.compaction.next = None;
             return;
         }
@@ -135,6 +144,7 @@ impl ApplyStage {
         } else {
             result?;
         }
+        self.replica.compaction.rewritten_bytes += scan.rewritten_bytes();
         if let Some(done) = self.replica.machine.store().compaction_scanned(scan)? {
             let took = self.now - self.replica.compaction.started;
             router.measure(Measure::Compacted { took });

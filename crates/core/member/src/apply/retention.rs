@@ -102,7 +102,7 @@ impl ApplyStage {
             .retention
             .kubernetes
             .is_some_and(|(_, at)| self.now - at < KUBERNETES_IDLE);
-        let yields = is_active && self.used_percent() < YIELD_PERCENT_MAX;
+        let yields = is_active && self.config.quota_guard && self.used_percent() < YIELD_PERCENT_MAX;
         if yields && !self.retention.is_yielding {
             router.log(LogLine::info(
                 "Kubernetes compacts this store; pausing auto compaction",
@@ -126,7 +126,7 @@ impl ApplyStage {
     /// The percentage of the quota in use. Returns 0 if there is no quota or the file's free pages are not known yet.
     pub(super) fn used_percent(&mut self) -> u64 {
         let db = self.replica.machine.store().db();
-        let in_use = db.size_occupied().map_or(0, |_| db.size_in_use());
+        let in_use = db.size_of_data().unwrap_or(0);
         let quota = Quota::from_config(self.config.quota_backend_bytes).bytes_max();
         quota.map_or(0, |quota| in_use.saturating_mul(100) / quota)
     }

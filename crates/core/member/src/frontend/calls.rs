@@ -492,8 +492,9 @@ impl Frontend {
         self.shared.limits.admit(write, &client, &self.views, self.now)
     }
 
+    /// Old pages that readers still hold don't count, because we would rather end those readers than stop all writes.
     fn has_space(&self, cost: u64) -> bool {
-        let occupied = self.views.peek().db.size_occupied();
+        let occupied = self.views.peek().db.size_of_data();
         occupied.is_none_or(|size| self.quota.available(size, cost))
             || self.shared.counters.is_compacting_backlog.get() > 0
     }

@@ -184,7 +184,9 @@ impl StreamedResponse {
     /// Switches to a newer view, so that the pages of the old view can be reused. Returns false and keeps the old view
     /// if the requested revision has been compacted since.
     pub fn move_to(&mut self, newer: Arc<View>) -> bool {
-        self.measured.take_if(|_| self.permit.is_none());
+        // A compaction may rewrite the whole file, whose old pages we must not hold meanwhile.
+        let is_compacted = newer.reader().compact_revision() != self.view.reader().compact_revision();
+        self.measured.take_if(|_| self.permit.is_none() || is_compacted);
         let is_readable = newer.reader().check_revision(self.oldest_revision).is_ok();
         if is_readable {
             self.view = newer;

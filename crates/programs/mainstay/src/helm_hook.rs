@@ -24,6 +24,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
             Command::new("settings")
                 .about("Checks the server's variables, and its flags after --")
                 .arg(Arg::new("flags").num_args(0..).last(true)),
+            Command::new("maintenance").about("Refuses a rollback into maintenance mode"),
             Command::new("secrets")
                 .about("Renews the chart's certificates")
                 .args([
@@ -50,6 +51,9 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
             let flags = matches.get_many("flags").into_iter().flatten().cloned();
             check_settings(&Vec::from_iter(flags), env)
         }
+        Some(("maintenance", _)) => Err(
+            "that revision has maintenance=true, which would stop all members. Pick another from 'helm history'".to_owned(),
+        ),
         Some((_, matches)) => serde_json::from_str(matches.get_one("wanted").map_or("", String::as_str))
             .map_err(|error| format!("invalid --wanted: {error}"))
             .and_then(|wanted: secrets::Wanted| wanted.provide(matches.get_flag("create"))),

@@ -92,6 +92,10 @@
 {{- $running := $old | default (lookup "apps/v1" "Deployment" .Release.Namespace $name) }}
 {{- $root := include "mainstay.rootSecret" . }}
 {{- if and .Values.auth.enabled (not .Values.auth.existingSecret) }}
+  {{- $containers := dig "spec" "template" "spec" "containers" list $running }}
+  {{- if and $containers (eq (first $containers).name "mainstay") (not (contains "ETCD_ROOT_PASSWORD_FILE" (toJson $containers))) }}
+    {{- fail "This upgrade would turn authentication on, which locks out your clients, and which a rollback doesn't undo. If you have forgotten your values, add --reset-then-reuse-values. Otherwise choose a root password, and set auth.existingSecret." }}
+  {{- end }}
   {{- with lookup "v1" "Secret" .Release.Namespace $root }}
     {{- if not (hasKey .data $.Values.auth.secretKey) }}
       {{- fail (printf "Set auth.secretKey=%s, which is the key in the Secret %s." (keys .data | first) $root) }}
@@ -108,7 +112,7 @@
       {{- fail (printf "This release keeps its data in the journal %q, and the upgrade would serve other data under the same name. Keep journal.url and journal.schema, or install a new release." .value) }}
     {{- end }}
     {{- if and (eq .name "ETCD_JOURNAL") $journal.url (ne (include "mainstay.database" .value) (include "mainstay.database" $journal.url)) }}
-      {{- fail (printf "journal.url names another host or database. If that has a copy of the journal, old and new pods would accept writes separately. Stop all members before you make the copy, and then repeat this command. This stops them: kubectl delete --namespace %s deployment %s --cascade=foreground" $.Release.Namespace $name) }}
+      {{- fail (printf "journal.url names another host or database. If that has a copy of the journal, old and new pods would accept writes separately. Stop all members before you make the copy. Then shut down or rename the old database, so that no rollback can return to it, and repeat this command. This stops the members: kubectl delete --namespace %s deployment %s --cascade=foreground" $.Release.Namespace $name) }}
     {{- end }}
   {{- end }}
 {{- end }}
@@ -126,7 +130,7 @@
   {{- range $version, $kind := dict "apps/v1" "StatefulSet" "v1" "Service" }}
     {{- range (lookup $version $kind $.Release.Namespace "").items }}
       {{- $labels := .metadata.labels | default dict }}
-      {{- if and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (regexMatch "^(etcd|mainstay)-[0-9]" (get $labels "helm.sh/chart")) }}
+      {{- if and (eq (get $labels "app.kubernetes.io/instance") $.Release.Name) (regexMatch (printf "^(etcd|mainstay|%s)-[0-9]" $.Chart.Name) (get $labels "helm.sh/chart")) }}
         {{- fail (printf "This upgrade would replace the %s %s with an empty cluster called %s. Keep the name with nameOverride or fullnameOverride. %s" $kind .metadata.name $name $otherChart) }}
       {{- end }}
     {{- end }}
@@ -149,6 +153,9 @@
   {{- if and (not $old) (eq .status.phase "Pending") $class (ne $class (.spec.storageClassName | default "")) }}
     {{- fail (printf "The claim %s is still waiting for a volume of another storage class. First delete the claims that 'kubectl get pvc' shows as Pending." .metadata.name) }}
   {{- end }}
+{{- end }}
+{{- with and .Release.IsInstall (not $journal.url) (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-%d" $name (int .Values.replicas))) }}
+  {{- fail (printf "The claim %s is left from a larger cluster, which a later scale-up could bring back beside this one. Install with as many replicas as that cluster had, or delete the surplus claims if you no longer need their data." .metadata.name) }}
 {{- end }}
 {{- with $old }}
   {{- range .spec.volumeClaimTemplates }}

@@ -25,6 +25,15 @@ nothing here may depend on the current number of members. docs/decisions/helm-ch
             {{- end }}
             {{- end }}
         {{- end }}
+{{- if .Values.maintenance }}
+---
+{{ include "mainstay.upgradeHook" (list . "refusal" 0) | replace "pre-upgrade," "" }}
+      automountServiceAccountToken: false
+      containers:
+        - name: refusal
+          {{- include "mainstay.jobContainer" . | nindent 10 }}
+          command: [/usr/local/bin/mainstay, helm-hook, maintenance]
+{{- end }}
 {{- if not .Values.journal.url }}
 {{- $metadata := include "mainstay.hookMetadata" (list . "pre-upgrade,pre-rollback" -1) }}
 {{- $rule := dict "resources" (list "configmaps") "resourceNames" (list (printf "%s-member-list" $name)) "verbs" (list "get" "patch") }}

@@ -80,6 +80,15 @@ fn mainstay(cluster: &Cluster, at: usize, command: &str) -> String {
     .1
 }
 
+/// Unlike etcd's, our `etcdctl` can connect to a member that has sent its clients away.
+fn own_ctl(cluster: &Cluster, at: usize, args: &[&str]) -> (bool, String) {
+    let endpoint = cluster.endpoint(at);
+    run(
+        &cluster.harness.mainstay,
+        &[&["ctl", "--endpoints", &endpoint], args].concat(),
+    )
+}
+
 #[test]
 fn a_lone_member_repairs_itself_from_its_wal_but_not_again_and_again() {
     let harness = Harness::find();
@@ -169,8 +178,10 @@ fn restored_members_are_compared_at_their_first_start() {
     (0..3).for_each(|at| cluster.spawn(at, &[]));
     wait_for_metric(&cluster, 1, "mainstay_outvoted 1");
     wait_for_metric(&cluster, 0, "mainstay_data_file_protected_ratio 1");
-    let status = cluster.ctl(1, &["endpoint", "status", "-w=json"]);
-    assert!(status.contains("other keys"), "{status}");
+    eventually("its status explains it", || {
+        let (is_done, status) = own_ctl(&cluster, 1, &["endpoint", "status", "-w=json"]);
+        (is_done && status.contains("other keys")).then_some(())
+    });
 }
 
 #[test]
@@ -571,7 +582,7 @@ fn a_file_without_checksums_gets_them_unless_its_member_is_outvoted() {
     cluster.stop(2, Stop::Kill);
     cluster.spawn(2, &[]);
     eventually("m2 refuses after a restart", || {
-        let (is_served, text) = cluster.try_ctl(2, &["get", "key", "--command-timeout=500ms"], "");
+        let (is_served, text) = own_ctl(&cluster, 2, &["get", "key", "--command-timeout=500ms"]);
         assert!(!is_served, "{text}");
         text.contains("other keys").then_some(())
     });

@@ -80,7 +80,7 @@ fn damaged_data_file(member: &Member) -> Option<Finding> {
             Action::Status,
             "on its machine. Its log says what the repair is waiting for",
         )
-        .advise("If that is only the quorum, a restart repairs it at once. Without a good copy, don't restart it, because it may not \
+        .advise("With one or two voters, a restart repairs it at once. Without a good copy, don't restart it, because it may not \
              serve again. See docs/runbooks/corruption.md.");
     Some(finding)
 }

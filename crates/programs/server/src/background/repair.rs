@@ -504,9 +504,12 @@ impl Sources for Others<'_> {
         loop {
             match has_leader(self.dialer, member, NEEDED_AFTER).flatten() {
                 Some(true) => self.had_leader_at = Some(Instant::now()),
+                // A small copy gets its chance, however long the source has taken to offer it.
                 Some(false)
                     if self.may_return
-                        && self.had_leader_at.is_some_and(|at| at.elapsed() > NEEDED_AFTER) =>
+                        && self
+                            .had_leader_at
+                            .is_some_and(|at| at.max(began).elapsed() > NEEDED_AFTER) =>
                 {
                     self.answers_by = Some(Instant::now());
                     return Err(Obstacle::Passing("the cluster needs our vote first".to_owned()));

@@ -10,10 +10,10 @@ use futures_util::future::{BoxFuture, select_ok};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use journal_protocol::{Error, ErrorKind, retry_pause};
 use mutex::lock;
-use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::errors::unavailable;
+use crate::resolver::Resolver;
 use crate::session::{Notifications, Server, Session};
 use crate::settings::{Host, Settings};
 
@@ -32,8 +32,6 @@ const NOTIFICATION_PATIENCE: Duration = Duration::from_millis(500);
 const FAILURES_PER_TURN: u32 = 3;
 /// How many failures we remember.
 const FAILURES_MAX: usize = 32;
-/// How many addresses of one host name we try.
-const ADDRESSES_MAX: usize = 8;
 
 /// What we know about the hosts from earlier connections.
 #[derive(Clone)]
@@ -47,6 +45,7 @@ pub(crate) struct Dialer {
     pub(crate) notifications: Option<Notifications>,
     /// Whether a pooler has turned out to pass notifications on.
     pub(crate) pooler_notifies: Option<bool>,
+    resolver: Resolver,
     /// The latest error from each host, during the current search.
     errors: Arc<Mutex<Vec<Option<Error>>>>,
 }
@@ -71,6 +70,7 @@ impl Dialer {
             settings,
             notifications,
             pooler_notifies: None,
+            resolver: Resolver::default(),
         }
     }
 
@@ -239,9 +239,10 @@ impl Dialer {
             Some(address) => vec![Some((address, host.port).into())],
             None if host.socket_path().is_some() => vec![None],
             None => {
-                let found = lookup_host((host.name.as_str(), host.port)).await;
-                let found = found.map_err(|error| unavailable(format!("{host}: {error}")))?;
-                found.take(ADDRESSES_MAX).map(Some).collect()
+                let found = self.resolver.resolve(&host.name).await;
+                let mut found = found.map_err(|error| unavailable(format!("{host}: {error}")))?;
+                found.iter_mut().for_each(|address| address.set_port(host.port));
+                found.into_iter().map(Some).collect()
             }
         };
         if addresses.is_empty() {

@@ -26,6 +26,8 @@ mod parameters;
 mod postgres;
 mod reports;
 #[cfg(feature = "postgres")]
+mod resolver;
+#[cfg(feature = "postgres")]
 mod server_status;
 #[cfg(feature = "postgres")]
 mod session;

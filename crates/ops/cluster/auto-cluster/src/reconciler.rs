@@ -30,6 +30,8 @@ pub struct Reconciler {
     callers: BTreeMap<String, Duration>,
     /// The replacements of any cluster that have asked us during this round. We may be unable to ask them back.
     claims: Vec<Running>,
+    /// The URLs that have led to this process. If a copy of our disk answers there later, it has taken the address from us.
+    own_urls: BTreeSet<String>,
     pace: Pace,
     silence: Streaks<bool>,
     health: Streaks<bool>,
@@ -110,7 +112,12 @@ impl Reconciler {
         let Some(own) = survey.own.running() else {
             return Step::Idle;
         };
-        if let Some(error) = copy_of_running_member(survey, own) {
+        for (url, _, other) in survey.running() {
+            if other.id == own.id && other.process == own.process {
+                self.own_urls.insert(url.clone());
+            }
+        }
+        if let Some(error) = copy_of_running_member(survey, own, &self.own_urls) {
             return Step::Fail(error);
         }
         self.sides.sort(survey, own, fence, now);
@@ -234,8 +241,8 @@ impl Reconciler {
 }
 
 /// Returns an error if another process with our member ID answers at that member's address. Our peers would take us for
-/// it, and the two of us would share one vote.
-fn copy_of_running_member(survey: &Survey, own: &Running) -> Option<String> {
+/// it, and the two of us would share one vote. A member that had the address first goes on, since it may be serving.
+fn copy_of_running_member(survey: &Survey, own: &Running, own_urls: &BTreeSet<String>) -> Option<String> {
     let stored = own
         .members
         .iter()
@@ -243,6 +250,7 @@ fn copy_of_running_member(survey: &Survey, own: &Running) -> Option<String> {
         .filter(|_| own.members.len() > 1)?;
     let (url, original, _) = survey.running().find(|(url, _, other)| {
         stored.peer_urls.contains(url)
+            && !own_urls.contains(*url)
             && own.position().difference(&other.position()) == Some(Difference::Twin)
     })?;
     Some(format!(

@@ -202,3 +202,40 @@ fn only_a_promotion_waits_five_seconds_and_needs_healthy_voters() {
         assert!(found.contains(wanted), "{members} {processes}: {found}");
     }
 }
+
+#[test]
+fn a_twin_only_stops_a_member_that_never_had_the_address() {
+    let url = |id: u64| format!("http://m{id}:1");
+    let member = |id| Member {
+        id: MemberId(id),
+        peer_urls: vec![url(id)],
+        ..Member::default()
+    };
+    let report = |process| Report {
+        state: State::Running(Running {
+            id: MemberId(1),
+            members: vec![member(1), member(2)],
+            process,
+            ..Running::default()
+        }),
+        ..Report::of_onlooker(&url(1))
+    };
+    let fails = |reconciler: &mut Reconciler, process_at_our_url| {
+        let reply = Reply {
+            report: report(process_at_our_url),
+            asker_was_removed: false,
+        };
+        let survey = Survey {
+            own: report(1),
+            answers: [(url(1), Answer::Reply(Box::new(reply)))].into(),
+            connected: BTreeSet::new(),
+            is_refused: false,
+        };
+        let step = reconciler.next(&survey, &mut Fence::default(), Duration::ZERO);
+        matches!(step, Step::Fail(_))
+    };
+    assert!(fails(&mut Reconciler::default(), 2));
+    let mut original = Reconciler::default();
+    assert!(!fails(&mut original, 1));
+    assert!(!fails(&mut original, 2));
+}

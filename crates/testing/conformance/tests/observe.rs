@@ -6,6 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use conformance::cluster::Cluster;
 use conformance::{Harness, Member, Program, Question, Stop, eventually, http};
 
 const KV: &str = "etcdserverpb.KV";
@@ -735,6 +736,30 @@ fn systemd_is_not_notified_by_a_member_that_accepts_clients_without_a_leader() {
     while let Ok(len) = daemon.recv(&mut message) {
         assert!(!message[..len].starts_with(b"READY"));
     }
+}
+
+#[test]
+fn systemd_is_only_notified_by_a_joining_member_once_it_votes() {
+    let mut harness = Harness::find();
+    let systemd = Member::new("notify-learner");
+    let socket = systemd.dir.join("socket");
+    let daemon = UnixDatagram::bind(&socket).expect("a socket");
+    (daemon.set_read_timeout(Some(Duration::from_secs(60)))).expect("a socket with a limit");
+    let until_ready = || {
+        let mut message = [0; 256];
+        while !message.starts_with(b"READY") {
+            daemon.recv(&mut message).expect("a message");
+        }
+    };
+    harness.env.push(("NOTIFY_SOCKET", socket.display().to_string()));
+    let mut cluster = Cluster::own(&harness, "notify-learner", 3);
+    cluster.start_all();
+    (0..3).for_each(|_| until_ready());
+    cluster.prepare_replacement(2, 0, Program::Mainstay("3.7"), &["--learner"]);
+    cluster.spawn(2, &["--initial-cluster-state=existing", "--auto-promote"]);
+    until_ready();
+    let members = cluster.ctl(0, &["member", "list"]);
+    assert!(!members.contains("true"), "{members}");
 }
 
 #[test]

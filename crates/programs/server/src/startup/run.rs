@@ -29,6 +29,9 @@ use crate::startup::server::{Server, texts};
 /// How often we send systemd a status update while the member isn't ready.
 const START_REPORT: Duration = Duration::from_secs(5);
 
+/// How often a learner checks whether it has been promoted, so that it can tell systemd.
+const PROMOTION_POLL: Duration = Duration::from_millis(250);
+
 /// How long a process that has started again for a repair keeps its ports closed. The other members take a closed port as
 /// the sign that their leader is gone, and elect another without waiting for a timeout.
 const CLOSED_AFTER_DAMAGE: Duration = Duration::from_millis(200);
@@ -249,6 +252,7 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
     let list_may_change = auto_settings
         .as_ref()
         .is_some_and(|settings| !settings.file.is_empty());
+    let expects_promotion = config.join.auto_promote || auto_settings.is_some();
     let stop_timeout = STOP_GRACE + 2 * Duration::from_millis(config.election_ms);
     let (sender, events) = channel();
     let signals = Signals::default();
@@ -357,7 +361,10 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
                         .write_all(greeting(program, config, server.release_line()).as_bytes());
                 }
                 server.accept_clients();
-                logging::notify_systemd(log);
+                match expects_promotion && server.common.shared.awaits_promotion() {
+                    true => notify_once_promoted(server.common.shared.clone(), log),
+                    false => logging::notify_systemd(log),
+                }
             }
             // A halt of the journal also reports this, long after the member was ready.
             Event::Readable if !is_waiting => {}
@@ -431,6 +438,22 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
     }
     closing("closed etcd server");
     end_by(signal, log)
+}
+
+/// A script stops the next member as soon as systemd has heard from us, and the quorum may then need our vote.
+fn notify_once_promoted(shared: Arc<member::Shared>, log: &Log) {
+    let thread_log = log.clone();
+    let wait = move || {
+        while shared.awaits_promotion() {
+            logging::notify_systemd_status("waiting: it has no vote yet", Some(10 * START_REPORT));
+            std::thread::sleep(PROMOTION_POLL);
+        }
+        logging::notify_systemd_status("serving clients", None);
+        logging::notify_systemd(&thread_log);
+    };
+    if std::thread::Builder::new().spawn(wait).is_err() {
+        logging::notify_systemd(log);
+    }
 }
 
 fn end_by(signal: i32, log: &Log) -> ExitCode {

@@ -7,9 +7,9 @@
 use std::collections::VecDeque;
 
 use api::error::{Code, LEASE_NOT_FOUND, PERMISSION_DENIED, REQUEST_TOO_LARGE, Status, TOO_MANY_OPS};
+use api::etcdserverpb as pb;
 use api::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use api::etcdserverpb::request_op::Request;
-use api::etcdserverpb::{self as pb, response_op::Response};
 use api::mvccpb::KeyValue;
 use bytes::Bytes;
 
@@ -154,7 +154,7 @@ impl Plan {
             if let [step] = batch {
                 step.outcome = step.write_alone(member)?;
             } else if !write_together(member, batch)? {
-                // Halve the batch until the key that the member refuses is alone.
+                // Halve the batch until the key that has changed, or that the member refuses, is alone.
                 let (first, second) = batch.split_at_mut(length / 2);
                 batches.push_front(second);
                 batches.push_front(first);
@@ -183,26 +183,27 @@ fn batch_length(steps: &[Step], is_kubernetes: bool) -> usize {
     steps.len()
 }
 
-/// Makes several changes in one transaction. Returns false if the member refused it, but may accept a part of it.
+/// Makes several changes in one transaction. Returns false if none was made, but a part of them may still succeed.
+///
+/// We don't nest transactions, because older releases of etcd store a nested put during a NOSPACE alarm and we don't.
 fn write_together(member: &Connection<'_>, steps: &mut [Step]) -> Result<bool, Error> {
-    let nested = steps
-        .iter()
-        .map(|step| operation(Request::RequestTxn(step.transaction())));
-    let request = pb::TxnRequest {
-        success: nested.collect(),
-        ..Default::default()
-    };
+    let mut request = pb::TxnRequest::default();
+    for single in steps.iter().map(Step::transaction) {
+        request.compare.extend(single.compare);
+        request.success.extend(single.success);
+    }
     let response: pb::TxnResponse = match member.call("KV/Txn", &request) {
         Err(Error::Status(status)) if status == TOO_MANY_OPS || refusal(&status).is_some() => {
             return Ok(false);
         }
         response => response?,
     };
-    for (step, result) in steps.iter_mut().zip(response.responses) {
-        let was_unchanged = matches!(result.response, Some(Response::ResponseTxn(inner)) if inner.succeeded);
-        step.outcome = outcome(was_unchanged);
+    if response.succeeded {
+        for step in steps {
+            step.outcome = Outcome::Done;
+        }
     }
-    Ok(true)
+    Ok(response.succeeded)
 }
 
 /// The errors that one key can cause, and that reject its whole transaction.

@@ -417,6 +417,20 @@ fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
     cluster.agree(&[0, 2]);
 }
 
+#[test]
+fn a_member_of_three_votes_before_it_spends_time_on_its_backups() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-vote-first", 3, true);
+    let target = start_backups(&mut cluster, &[]);
+    (0..3).for_each(|at| cluster.stop(at, Stop::Kill));
+    damage(&cluster, 0);
+    cluster.spawn(0, &[&target]);
+    wait_for_metric(&cluster, 0, "mainstay_sidelined 1");
+    cluster.spawn(1, &[]);
+    cluster.ctl_until_success(1, &["put", "meanwhile", ""]);
+    assert_eq!(kept_files(&cluster, 0), 0);
+}
+
 /// Starts three members, of which m2 has stopped and would need a snapshot.
 fn start_with_straggler<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> {
     let mut cluster = Cluster::own(harness, name, 3);

@@ -196,7 +196,14 @@ pub fn find_damage(dirs: &Directories) -> Option<String> {
 /// Whether the device returns every page of a stopped member's data file intact. Storage that has been away for a moment
 /// fails its reads just as a bad sector does, and may do so for all members at once.
 pub fn is_intact(dirs: &Directories) -> bool {
-    has_readable_pages(dirs) && find_damage(dirs).is_none()
+    if !has_readable_pages(dirs) {
+        return false;
+    }
+    // The damage may be in the kernel's cache, where it would outlast any number of restarts.
+    if let Ok(file) = dirs.disk.open(&dirs.data_file(), disk::Open::Read) {
+        file.advise(disk::Advice::Evict);
+    }
+    find_damage(dirs).is_none()
 }
 
 fn has_readable_pages(dirs: &Directories) -> bool {

@@ -117,7 +117,6 @@ impl Stopped<'_> {
         let mut others = Others::new(self.dialer, self.dirs, self.backups);
         others.inbox = Some((&inbox, arrivals));
         others.answers_by = began.checked_add(patience).filter(|_| !self.has_turn);
-        others.may_return = patience < Duration::MAX;
         let damaged = self.dirs.disk.open(&path, Open::Read).ok();
         let is_replaced = || {
             damaged
@@ -134,7 +133,9 @@ impl Stopped<'_> {
             {
                 others.cluster_id = repair.cluster_id.0;
                 others.member_id = repair.member_id;
-                others.had_leader_at = (!self.has_turn && repair.other_voters() > 1).then(Instant::now);
+                // One or two voters never have a quorum without us, so every later attempt would be given up too.
+                others.may_return = patience < Duration::MAX && repair.other_voters() > 1;
+                others.had_leader_at = (!self.has_turn).then(Instant::now);
                 transport = Some(self.listen(repair, &inbox)?);
             }
             match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
@@ -386,7 +387,7 @@ struct Others<'a> {
     inbox: Option<(&'a Inbox, Receiver<Arrival>)>,
     /// When we stop waiting for sources that hang, because the cluster may be waiting for us.
     answers_by: Option<Instant>,
-    /// Whether the member can try to go on with its damaged file.
+    /// Whether the member goes back to its damaged file rather than keep the cluster waiting for its vote.
     may_return: bool,
     /// When the cluster was last able to do without us. `None` if it has had to stop for this repair from the outset.
     had_leader_at: Option<Instant>,
@@ -548,6 +549,12 @@ impl Sources for Others<'_> {
         }
         let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
         let backups = self.backups.ok_or_else(|| lasting("there are none"))?;
+        // A restore can't be given up, so it has to wait until we know that the cluster can do without us.
+        if self.may_return && self.answers_by.is_some() {
+            return Err(Obstacle::Passing(
+                "the cluster may need our vote first".to_owned(),
+            ));
+        }
         let identities = (backups.identities()).map_err(|_| lasting("this member can't decrypt them"))?;
         if let Some((inbox, _)) = &self.inbox {
             *lock(&inbox.reason) = "it is restoring a backup".to_owned();

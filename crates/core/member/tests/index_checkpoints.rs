@@ -132,6 +132,35 @@ fn writes_resume_after_the_disk_was_full_at_any_step_of_a_checkpoint() {
 }
 
 #[test]
+fn a_damaged_file_keeps_its_checkpoint_on_a_full_disk() {
+    let (disk, mut config) = (MemDisk::new(), config());
+    config.page_cache_bytes_max = 0;
+    let mut driver = Driver::open(&disk.shared(), &config, 1).unwrap();
+    assert!(driver.until_ready());
+    driver.call(put("k", "old".repeat(1200))).unwrap().unwrap();
+    fill(&mut driver);
+    let file = disk.open(&config.db_path(), Open::Read).unwrap();
+    let mut content = vec![0; 1 << 20];
+    file.read_at(&mut content, 0).unwrap();
+    for at in (0..content.len()).filter(|at| content[*at..].starts_with(b"oldoldold")) {
+        disk.flip(&config.db_path(), at as u64, 1).unwrap();
+    }
+    driver.call(compaction(3, false)).unwrap().unwrap();
+    driver.advance(Duration::from_secs(2));
+    assert!(has_logged(&driver, "the data file is damaged"));
+    for _ in 0..20 {
+        disk.set_space(Some(disk.used_bytes()));
+        driver.propose(put_sized("large", 1_000_000));
+        driver.advance(Duration::from_millis(300));
+    }
+    assert!(driver.member.shared.raft_status.a_disk_is_full());
+    disk.set_space(None);
+    driver.advance(Duration::from_secs(3));
+    driver.stop();
+    assert!(has_logged(&start(&disk), LOADED));
+}
+
+#[test]
 fn damage_in_the_rows_that_a_start_skips_stops_the_member_for_good() {
     // The first mask changes the key, and the second makes the row undecodable.
     for (offset, mask) in [(2, 0x40), (0, 0x05)] {

@@ -22,6 +22,8 @@ use crate::side_files::index_checkpoints::{self as files, Saved};
 const SCAN_FACTOR: u64 = 8;
 /// The usual reason for a failure is a nearly full disk, which each attempt fills up for a moment.
 const RETRY_AFTER: Duration = Duration::from_secs(3600);
+/// A damaged file can't be loaded without a recent checkpoint, so that is worth many more attempts.
+const DAMAGED_RETRY_AFTER: Duration = Duration::from_secs(3);
 const TASK: &str = "save an index checkpoint";
 
 #[derive(Default)]
@@ -86,7 +88,8 @@ impl ApplyStage {
         }
         let store = self.replica.machine.store();
         // Accepting writes matters more than a quick restart, so we delete the checkpoint when the disk is full.
-        if self.commits.is_full() && state.discard(store) {
+        // A damaged file keeps it, because the member may be unable to start without it.
+        if self.commits.is_full() && store.db().damage().is_none() && state.discard(store) {
             state.due_at = Some(self.now + RETRY_AFTER);
         }
         let current = state.current;
@@ -203,7 +206,11 @@ impl ApplyStage {
                 return Err(error.into());
             }
             CheckpointDone::Saved(Err(error)) => {
-                state.due_at.get_or_insert(self.now + RETRY_AFTER);
+                let pause = match self.shared.counters.data_file_damaged.get() {
+                    0 => RETRY_AFTER,
+                    _ => DAMAGED_RETRY_AFTER,
+                };
+                state.due_at.get_or_insert(self.now + pause);
                 state.is_swept = false;
                 self.shared.chores.failed(TASK, &error, router);
             }

@@ -601,6 +601,21 @@ fn the_write_of_an_etcd_follower_waits_for_a_leader_until_its_timeout() {
 }
 
 #[test]
+fn a_paused_leader_passes_the_write_of_an_etcd_follower_on_to_its_successor() {
+    let mut trio = Trio::start(|_| ());
+    let old = trio.leader();
+    let before = revision(&trio, old);
+    trio.paused.insert(old);
+    let proposal = unbound_proposal(&mut trio, others(old)[0], old);
+    trio.members[old].queues.to_raft(ToRaft::Peer(Box::new(proposal)));
+    trio.pass(Duration::from_secs(3));
+    trio.paused.clear();
+    trio.pass(Duration::from_secs(2));
+    assert_ne!(trio.leader(), old);
+    assert_eq!(revision(&trio, old), before + 1);
+}
+
+#[test]
 fn only_renewals_that_etcd_may_have_forwarded_can_use_a_recent_round() {
     for (has_etcd, origin, age_ms, is_served) in [
         (true, Origin::Peer, 200, true),

@@ -259,7 +259,7 @@ impl RaftStage {
         for input in self.gathering.take_due(self.leader_log(), now) {
             self.take(input, now, router);
         }
-        for message in self.returns.release(&self.raft, now) {
+        for message in self.returns.release(self.awaits_leader(), now) {
             self.take_message(message, now, router);
         }
         self.promote_waiting(now, router);
@@ -277,6 +277,7 @@ impl RaftStage {
 
     /// A leader that wakes up after an election timeout has probably been replaced, so it gives the news one tick to
     /// arrive. If it appended its clients' writes first and then needed a snapshot, it couldn't tell what became of them.
+    /// And it can't return the writes of etcd's followers at all.
     fn hold_after_pause(&mut self, now: Instant) {
         let timeout = self.tick * self.election_ticks as u32;
         if self
@@ -288,6 +289,11 @@ impl RaftStage {
             self.wary_until = now + self.tick;
         }
         self.proposals.is_held = now < self.wary_until && self.leads();
+    }
+
+    /// Whether we don't know who leads, either at all or [after a pause](Self::hold_after_pause).
+    fn awaits_leader(&self) -> bool {
+        self.raft.soft_state().leader == MemberId::NONE || self.proposals.is_held
     }
 
     /// Whether proposals are being held back for batching. The simulator counts how often this happens.
@@ -454,7 +460,7 @@ impl RaftStage {
         }
         let had_leader = self.raft.soft_state().leader != MemberId::NONE;
         if message.kind == raft::MessageKind::Propose
-            && !had_leader
+            && self.awaits_leader()
             && self.shared.knows_replicas(from) != Some(true)
         {
             return self

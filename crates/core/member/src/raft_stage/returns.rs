@@ -7,7 +7,7 @@
 //! A leader that has been paused or cut off often gets the proposals just before the news of its successor. etcd's may see
 //! them in either order, so we also return those that arrived [shortly](crate::policy::out_of_touch) before that news.
 //!
-//! An etcd follower understands no return. So like etcd (node.go, run), we *hold* its proposals until there is a leader.
+//! An etcd follower understands no return. So like etcd (node.go, run), we *hold* its proposals until we know who leads.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -99,12 +99,12 @@ impl Returns {
     }
 
     /// The held proposals whose clients may still be waiting, once there is a leader.
-    pub(super) fn release(&mut self, raft: &Raft, now: Instant) -> Vec<Message> {
+    pub(super) fn release(&mut self, awaits_leader: bool, now: Instant) -> Vec<Message> {
         let expired = self.held.partition_point(|(until, _)| *until <= now);
         for (_, message) in self.held.drain(..expired) {
             self.held_bytes -= bytes_of(&message);
         }
-        if raft.soft_state().leader == MemberId::NONE {
+        if awaits_leader {
             return Vec::new();
         }
         self.held_bytes = 0;

@@ -29,6 +29,12 @@ pub trait RaftHandler: gocompat::log::Log + Send + Sync {
     fn refusal(&self) -> Option<HttpResponse> {
         None
     }
+    /// Whether one of this member's disks is full. The others learn of it from their probes, every four seconds.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+    /// Reports a member's answer to a probe.
+    fn probed(&self, _id: MemberId, _is_disk_full: bool) {}
     /// Whether a member was removed from the cluster.
     fn is_removed(&self, id: MemberId) -> bool;
     /// Reports that a peer considers this member removed from the cluster. This member should stop (etcd:

@@ -94,8 +94,9 @@ async fn probe(shared: &Shared, peer: &Peer, connection: &mut Option<HttpConnect
     let url = peer.url();
     let started = Instant::now();
     let sent = SystemTime::now();
-    match request_time(shared, &url, connection).await {
-        Ok(remote) => {
+    match ask(shared, &url, connection).await {
+        Ok((remote, is_full)) => {
+            shared.handler.probed(peer.id, is_full);
             let received = SystemTime::now();
             status.record(started.elapsed(), remote, received);
             shared.count(Count::Clock(peer.id, [sent, remote, received]));
@@ -108,11 +109,12 @@ async fn probe(shared: &Shared, peer: &Peer, connection: &mut Option<HttpConnect
     }
 }
 
-async fn request_time(
+/// Returns the peer's time, and whether one of its disks is full.
+async fn ask(
     shared: &Shared,
     url: &api::url::Url,
     kept: &mut Option<HttpConnection>,
-) -> Result<SystemTime, String> {
+) -> Result<(SystemTime, bool), String> {
     let mut connection = match kept.take().filter(HttpConnection::is_fresh) {
         Some(connection) => connection,
         None => HttpConnection::open(&shared.dialer, url, READ_TIMEOUT).await?,
@@ -132,7 +134,7 @@ async fn request_time(
     match (health["OK"].as_bool(), now) {
         (Some(true), Some(now)) => {
             *kept = Some(connection);
-            Ok(now)
+            Ok((now, health["DiskFull"] == true))
         }
         _ => Err("the peer does not report that it is healthy".to_owned()),
     }
@@ -166,12 +168,14 @@ fn report(shared: &Shared, peer: &Peer, round_tripper: &'static str, status: &St
 
 /// Builds the response to a probe. The body is JSON, but we label it as plain text to match etcd, which sets no content
 /// type and lets Go's HTTP server guess.
-pub(crate) fn respond() -> HttpResponse {
+pub(crate) fn respond(is_full: bool) -> HttpResponse {
     let now = rfc3339::format(SystemTime::now());
+    // etcd ignores this field.
+    let full = if is_full { ",\"DiskFull\":true" } else { "" };
     HttpResponse {
         status: 200,
         headers: vec![("content-type".to_owned(), "text/plain; charset=utf-8".to_owned())],
-        body: Bytes::from(format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")),
+        body: Bytes::from(format!("{{\"OK\":true,\"Now\":\"{now}\"{full}}}\n")),
     }
 }
 

@@ -110,7 +110,7 @@ async fn respond(
         return Some(stream(shared, remotes, &request));
     }
     if path == prober::PATH {
-        return Some(response_from(prober::respond()));
+        return Some(response_from(prober::respond(shared.handler.is_disk_full())));
     }
     if path.starts_with("/raft/") {
         return Some(response_from(HttpResponse::error(404, "404 page not found")));

@@ -145,6 +145,12 @@ pub fn admits_libraries(address: &str) -> bool {
     shake_hands().is_ok()
 }
 
+/// Whether a load balancer would send clients to this member.
+pub fn is_ready(address: &str) -> bool {
+    let response = conformance::http_to(address, 2379, "GET /readyz HTTP/1.0\r\n\r\n");
+    response.is_ok_and(|response| response.split(' ').nth(1) == Some("200"))
+}
+
 /// Calls a route of the JSON gateway. Like `etcdctl`, it gives up after five seconds.
 pub fn post(address: &str, route: &str, body: &Value) -> io::Result<Value> {
     let body = body.to_string();

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::client::{Ack, FIRST_WRITE, admits_libraries, stored_writes};
+use crate::client::{Ack, FIRST_WRITE, admits_libraries, is_ready, stored_writes};
 use crate::excuses::{self, Excuse};
 use crate::world::{World, count, target};
 
@@ -42,8 +42,8 @@ pub fn needless_outage(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
     }
 }
 
-/// While the others serve, a member with a full disk or a damaged file either accepts writes or lets no gRPC library connect, as if it had
-/// exited like etcd. Those libraries go on using a member that answers with errors.
+/// While the others serve, a member with a full disk or a damaged file either accepts writes or attracts no clients, as
+/// if it had exited like etcd. gRPC libraries go on using a member that answers with errors, and load balancers one that is ready.
 pub fn trapped_clients(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
     if quorum(world).is_none() || world.is_replaced {
         return Ok(BTreeSet::new());
@@ -60,7 +60,7 @@ pub fn trapped_clients(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
             is_ailing
                 && !machine.is_cut()
                 && latest_ack(world, *at, since).is_none()
-                && admits_libraries(&machine.address)
+                && (admits_libraries(&machine.address) || is_ready(&machine.address))
         })
     };
     match outlasts_patience(world, trap) {

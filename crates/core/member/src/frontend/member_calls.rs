@@ -289,7 +289,7 @@ impl Frontend {
     /// The number of healthy voters. This member always counts as healthy.
     fn connected(&self, info: &ClusterInfo) -> usize {
         let connected = |id: MemberId| {
-            let since = self.shared.active_since(id);
+            let since = self.shared.working_since(id);
             id == self.config.member_id || since.is_some_and(|since| since + HEALTH_INTERVAL < self.now)
         };
         let voters = info.members.iter().filter(|member| !member.is_learner);
@@ -304,12 +304,12 @@ impl Frontend {
         voters == 1 || self.connected(&info) >= quorum(voters + 1)
     }
 
-    /// Whether member `id` can be removed safely: it is a learner, it is disconnected anyway, or the other healthy
+    /// Whether member `id` can be removed safely: it is a learner, it is disconnected or full anyway, or the other healthy
     /// voters form a quorum (etcd: server.go, mayRemoveMember).
     fn may_do_without(&self, info: &ClusterInfo, id: MemberId) -> bool {
         let mut learners = info.members.iter().filter(|member| member.is_learner);
         if learners.any(|member| member.id == id)
-            || id != self.config.member_id && self.shared.active_since(id).is_none()
+            || id != self.config.member_id && self.shared.working_since(id).is_none()
         {
             return true;
         }

@@ -16,7 +16,7 @@ pub(crate) mod request_failures;
 pub(crate) mod tokens;
 pub(crate) mod void_entries;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -159,6 +159,8 @@ pub struct Shared {
     active: ArcSwap<BTreeMap<MemberId, Instant>>,
     /// Whether each peer knows read replicas, with the start of the connection on which it has answered.
     replica_support: Mutex<BTreeMap<MemberId, (Instant, bool)>>,
+    /// The peers that have last reported a full disk.
+    full_peers: Mutex<BTreeSet<MemberId>>,
 }
 
 /// The state of the limits, as of a moment ago.
@@ -174,6 +176,19 @@ impl Shared {
     /// When the current connection to member `id` was established, or `None` if there is no connection.
     pub fn active_since(&self, id: MemberId) -> Option<Instant> {
         self.active.load().get(&id).copied()
+    }
+
+    /// Like [`Shared::active_since`], but `None` for a member with a full disk, where etcd would have exited.
+    pub(crate) fn working_since(&self, id: MemberId) -> Option<Instant> {
+        (self.active_since(id)).filter(|_| !lock(&self.full_peers).contains(&id))
+    }
+
+    /// Records whether member `id` has a full disk.
+    pub fn set_disk_full(&self, id: MemberId, is_full: bool) {
+        match is_full {
+            true => lock(&self.full_peers).insert(id),
+            false => lock(&self.full_peers).remove(&id),
+        };
     }
 
     /// Whether member `id` runs a program that knows read replicas. `None` unless it has answered on its current
@@ -268,6 +283,7 @@ impl Shared {
             serves_before_ready: AtomicBool::new(false),
             active: ArcSwap::default(),
             replica_support: Mutex::default(),
+            full_peers: Mutex::default(),
             interests: (0..fronts).map(|_| Arc::default()).collect(),
         }
     }

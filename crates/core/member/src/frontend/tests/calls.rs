@@ -976,3 +976,37 @@ fn a_stopped_member_refuses_pending_and_new_requests() {
         Outcome::Done(Err(error::STOPPED))
     );
 }
+
+#[test]
+fn a_member_with_a_full_disk_counts_as_down_for_membership_changes() {
+    let (healthy, full) = (MemberId(2), MemberId(3));
+    // Each row has whether that disk is full, the member to remove (or else one is added), and whether that is refused.
+    for (is_full, removed, is_refused) in [
+        (false, None, false),
+        (true, None, true),
+        (false, Some(healthy), false),
+        (true, Some(healthy), true),
+        (true, Some(full), false),
+    ] {
+        let (mut rig, mut info) = (Rig::new(), cluster_info());
+        let own = info.members[0].clone();
+        (info.members).extend([healthy, full].map(|id| MemberInfo { id, ..own.clone() }));
+        rig.shared.set_cluster_info(info);
+        (rig.shared).set_active([healthy, full].map(|id| (id, Instant::default())).into());
+        rig.shared.set_disk_full(full, is_full);
+        let outcome = match removed {
+            Some(id) => rig.call(1, Method::MemberRemove, &pb::MemberRemoveRequest { id: id.0 }),
+            None => {
+                let request = pb::MemberAddRequest {
+                    peer_ur_ls: vec!["http://127.0.0.1:1".to_owned()],
+                    is_learner: false,
+                };
+                rig.call(1, Method::MemberAdd, &request)
+            }
+        };
+        match outcome {
+            Outcome::Done(Err(status)) => assert!(is_refused && status == error::UNHEALTHY, "{status:?}"),
+            _ => assert!(!is_refused, "{removed:?}"),
+        }
+    }
+}

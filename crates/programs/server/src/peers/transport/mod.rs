@@ -187,6 +187,14 @@ impl RaftHandler for Peers {
         self.tell(ToRaft::Down { id });
     }
 
+    fn is_disk_full(&self) -> bool {
+        self.options.shared.raft_status.a_disk_is_full()
+    }
+
+    fn probed(&self, id: MemberId, is_disk_full: bool) {
+        self.options.shared.set_disk_full(id, is_disk_full);
+    }
+
     fn snapshot_sent(&self, id: MemberId, arrived: bool) {
         self.tell(ToRaft::SnapshotSent { id, arrived });
     }

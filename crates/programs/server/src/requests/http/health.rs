@@ -154,9 +154,12 @@ impl Check {
             return Err(failure.to_owned());
         }
         match self {
-            // Any other member of the journal can take its clients.
-            Check::LinearizableRead if availability == Availability::DiskFull && shared.journal.is_some() => {
-                Err("the disk of this member's cache is full".to_owned())
+            // Other members can take its clients, unless it still leads a Raft cluster because their disks are full too.
+            Check::LinearizableRead
+                if availability == Availability::DiskFull
+                    && (shared.journal.is_some() || shared.raft_status.leader() != shared.member_id) =>
+            {
+                Err("a disk of this member is full".to_owned())
             }
             Check::DataCorruption | Check::LinearizableRead if shared.is_sidelined() => {
                 Err(error::SIDELINED.message.to_string())

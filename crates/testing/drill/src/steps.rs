@@ -200,6 +200,12 @@ fn act(world: &mut World, verb: &str, at: usize) {
             let line = format!("etcdutl defrag --data-dir={data}");
             world.machines[at].run(&world.harness, &world.flags(at), 0, &line);
         }
+        // The operator takes it back at once, which needs the quorum that the cluster should have insisted on.
+        "add-absent-voter" => {
+            let add = "etcdctl member add absent --peer-urls=http://absent:2380";
+            let remove = "awk '/^Member/ { print $2 }' | xargs -r etcdctl member remove";
+            world.run(at, &format!("{add} | {remove}"));
+        }
         "fill-disk" | "free-disk" => machine.volume.set_full(verb == "fill-disk"),
         "boot-with-volume" | "boot-without-volume" => machine.set_volume(verb == "boot-with-volume"),
         "mount-target" => machine.mount_target(),

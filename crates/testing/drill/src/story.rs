@@ -213,6 +213,7 @@ pub const VERBS: &[Verb] = &[
         Takes::One,
         &["correct-settings", "lose-volume"],
     ),
+    verb("add-absent-voter", 0, "raft", Takes::One, &[]),
     verb("correct-settings", 0, "raft", Takes::Many, &[]),
     verb("save", 1, "", Takes::One, &["restore", "roll-back"]),
     verb("restore", 2, "raft", Takes::Many, &[]),

@@ -63,6 +63,11 @@ impl Recovery<'_> {
             || (self.seen.local.db.is_some()
                 && self.seen.local.files != Files::Empty
                 && !self.seen.backup_is_selected);
+        if let Some(url) = self.options.backup_target.as_ref().filter(|_| can_do_without)
+            && self.peek_at_target(url).is_none()
+        {
+            self.warn("The backup target is slow to answer. To go on without it, interrupt this command and add --no-backup.");
+        }
         self.read_target().map_err(|error| match can_do_without {
             true => Error::OptionalTarget(Box::new(error)),
             false => error,
@@ -199,7 +204,6 @@ impl Recovery<'_> {
     /// `--no-backup` rejects the target's data, but an earlier replacement must be replaced all the same. The target may
     /// well be down, so we don't insist.
     fn read_replacements_despite_no_backup(&mut self) {
-        const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
         let (Some(settings), Some(own)) = (&self.installation.config.backup, self.seen.local.cluster_id)
         else {
             return;
@@ -209,16 +213,21 @@ impl Recovery<'_> {
         if self.options.backup_target.is_some() || !replaces || !self.restores_own_cluster() {
             return;
         }
-        let url = settings.target.clone();
-        let data_dir = self.dirs.data.clone();
-        let read = move || open_target(&url, &data_dir).ok()?.replacements().ok();
-        match doctor_host::MayHang::new().within(PATIENCE, read).flatten() {
+        match self.peek_at_target(&settings.target).and_then(Result::ok) {
             Some(records) => self.seen.replacements.extend(records.after(own.0).into_iter().map(ClusterId)),
             None => self.warn(
                 "The backup target can't be read. If this cluster has been recovered before, stop that replacement yourself."
                     .to_owned(),
             ),
         }
+    }
+
+    /// Reads the records of replacements, or returns `None` if the target takes longer than a person would wait without a word.
+    fn peek_at_target(&self, url: &str) -> Option<Result<backup::Replacements, Error>> {
+        const PATIENCE: std::time::Duration = std::time::Duration::from_secs(5);
+        let (url, data_dir) = (url.to_owned(), self.dirs.data.clone());
+        let read = move || Ok(open_target(&url, &data_dir)?.replacements()?);
+        doctor_host::MayHang::new().within(PATIENCE, read)
     }
 
     /// Whether the backups may continue this member's data.

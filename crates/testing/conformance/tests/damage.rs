@@ -401,6 +401,7 @@ fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
     wait_for_log(&mut cluster, 2, "waiting for a good copy");
     let port = cluster.members[2].client_port();
     assert!(page(port, "/livez").contains("ok") && page(port, "/readyz").contains("repairing"));
+    assert!(page(port, "/health?exclude=NOSPACE&serializable=true").contains(r#""health":"true""#));
     assert!(mainstay(&cluster, 2, "status").contains("is repairing its damaged data file"));
     cluster.spawn(0, &[]);
     // A start only waits five seconds for its source, which m0 can miss on a slow machine.

@@ -202,6 +202,10 @@ async fn respond(
         }
         // Restarting the process wouldn't end the wait, so a liveness probe must succeed.
         (_, "/livez") => HttpResponse::ok("ok"),
+        // kubeadm's liveness probe, before etcd had `/livez`.
+        (_, "/health") if (request.uri().query()).is_some_and(|it| it.contains("serializable=true")) => {
+            HttpResponse::ok(r#"{"health":"true","reason":""}"#)
+        }
         (_, "/metrics") => {
             let (_, waiting) = waiter.kind();
             let render = |Gauge { name, help, value }| {

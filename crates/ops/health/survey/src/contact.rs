@@ -170,8 +170,8 @@ impl Contact {
             if is_known(self) {
                 return Ok(());
             }
-            if page["access"] != "root" && options.client.identity.is_some() {
-                page = self.examine(options.client.identity.as_ref()).await?;
+            if page["access"] != "root" && options.identity_at(&self.url).is_some() {
+                page = self.examine(options.identity_at(&self.url)).await?;
             }
             self.take_page(page)?;
         } else if self.client.is_some() {
@@ -245,7 +245,7 @@ impl Contact {
     /// Gathers facts through etcd's standard API, for members that run etcd.
     async fn ask_as_etcd(&mut self, options: &Options, deadline: Instant) -> Result<(), Error> {
         let mut login_error = None;
-        match &options.client.identity {
+        match options.identity_at(&self.url) {
             Some(Identity::Token(token)) => self.token = Some(token.clone()),
             Some(Identity::User(name, password)) => {
                 let request = pb::AuthenticateRequest {
@@ -298,7 +298,7 @@ impl Contact {
             return self.read_metrics(options).await;
         }
         let before = self.metrics.clone();
-        let page = self.examine(options.client.identity.as_ref()).await?;
+        let page = self.examine(options.identity_at(&self.url)).await?;
         self.take_page(page)?;
         let after = std::mem::replace(&mut self.metrics, before);
         after.ok_or_else(|| Error::Failed("it no longer shows its metrics".to_owned()))
@@ -370,7 +370,7 @@ impl Contact {
     /// Logs in before using etcd's standard API. We may not have a token yet, because [`EXAMINE_METHOD`] doesn't need
     /// one.
     pub(crate) async fn log_in(&mut self, options: &Options) {
-        match &options.client.identity {
+        match options.identity_at(&self.url) {
             Some(Identity::User(name, password)) if self.token.is_none() => {
                 let request = pb::AuthenticateRequest {
                     name: name.clone(),

@@ -112,7 +112,12 @@ impl Sweep {
         let mut new_urls = Vec::new();
         for listed in members_of(contact).iter().take(MEMBERS_MAX) {
             self.advertised.insert(listed.id, listed.client_urls.clone());
-            for url in &listed.client_urls {
+            // A member tells us more at a URL where we may log in.
+            let mut urls = listed.client_urls.clone();
+            if urls.iter().any(|url| url.starts_with("https://")) {
+                urls.retain(|url| !options.would_expose_login(url));
+            }
+            for url in &urls {
                 if !self.repeats.contains_key(url) && self.repeats.len() < URLS_MAX {
                     self.repeats.insert(url.clone(), 0);
                     new_urls.push(url.clone());

@@ -330,6 +330,46 @@ fn a_certificate_signs_in_and_the_proxy_lends_it_to_one_browser() {
 }
 
 #[test]
+#[ignore = "needs curl: run `cargo xtask interop`"]
+fn a_certificate_that_may_be_a_proxys_is_recorded_but_signs_nobody_in() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::new(&harness, "console-http1", &[OURS], &["--bcrypt-cost=4"]);
+    let keys = cluster.enable_tls(&["alice"]);
+    let log = cluster.members[0].dir.join("audit");
+    (cluster.flags).extend([
+        format!("--audit-log={}", log.display()),
+        "--audit-log-reads".to_owned(),
+    ]);
+    cluster.start_all();
+    ctl(&cluster, &["put /app/key needle"]);
+    let (url, flags) = (
+        format!("{}/console/api/key", cluster.endpoint(0)),
+        keys.client("ca", "alice"),
+    );
+    let is_read = |version: &str| {
+        let mut args = vec![
+            version,
+            &url,
+            "--json",
+            r#"{"key":"/app/key"}"#,
+            "-HX-Mainstay-Console:1",
+        ];
+        args.extend(flags.iter().flat_map(|flag| flag.splitn(2, '=')));
+        run("curl".as_ref(), &args).1.contains("needle")
+    };
+    assert!(is_read("--http1.1"));
+    let line = eventually("the read is recorded", || {
+        let text = std::fs::read_to_string(&log).ok()?;
+        text.lines()
+            .find(|line| line.contains("Console/key"))
+            .map(str::to_owned)
+    });
+    assert!(line.contains("alice"), "{line}");
+    add_users(&mut cluster);
+    assert_eq!(["--http2", "--http1.1"].map(is_read), [true, false]);
+}
+
+#[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn an_open_peer_url_has_no_names_while_clients_need_a_login() {
     let harness = Harness::find();

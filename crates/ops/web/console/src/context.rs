@@ -195,9 +195,9 @@ impl<'a> Context<'a> {
 
     /// The user of a request. A session takes precedence over the client certificate, just as a token does in gRPC.
     pub fn user_of(&self, session: Option<&Grant>) -> Option<Arc<str>> {
-        let name = session.map_or(&self.connection.common_name, |session| &session.user);
-        name.clone()
-            .filter(|name| self.auth.is_enabled() && self.auth.roles_of(name.as_bytes()).is_ok())
+        let certificate = (self.connection.common_name.clone()).filter(|_| !self.connection.may_be_proxy);
+        let name = session.map_or(certificate, |session| session.user.clone());
+        name.filter(|name| self.auth.is_enabled() && self.auth.roles_of(name.as_bytes()).is_ok())
     }
 
     pub fn caller_of(&self, user: Option<&str>) -> Caller {
@@ -355,11 +355,12 @@ impl<'a> Context<'a> {
                 "This request is not allowed to change anything.",
             ));
         }
-        let response = self.member.call(
-            self.user().or(self.connection.common_name.clone()),
-            method,
-            request.encode_to_vec().into(),
-        )?;
+        // Without authentication, the name only goes into the history and the audit log.
+        let name = match self.auth.is_enabled() {
+            true => self.user(),
+            false => self.connection.common_name.clone(),
+        };
+        let response = self.member.call(name, method, request.encode_to_vec().into())?;
         R::decode(response)
             .map_err(|error| Error::new(Kind::Internal, "The response is malformed.").with_detail(error))
     }

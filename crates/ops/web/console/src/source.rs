@@ -107,6 +107,8 @@ pub struct Connection {
     pub address: Option<IpAddr>,
     /// The common name of the verified client certificate. Only set with `--client-cert-auth`.
     pub common_name: Option<Arc<str>>,
+    /// Whether a proxy may have made the connection. Its certificate is then recorded, but signs nobody in.
+    pub may_be_proxy: bool,
     /// The memory budget of the connection. The server charges it for each response.
     pub memory: budget::Budget,
     /// What the member has made of the password or token in the current request.
@@ -169,6 +171,7 @@ mod tests {
                 tls,
                 address: Some(address.parse().unwrap()),
                 common_name: None,
+                may_be_proxy: false,
                 memory: budget::Budget::default(),
             };
             assert_eq!(connection.is_private(), is_private, "{address}");

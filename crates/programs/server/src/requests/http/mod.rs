@@ -194,7 +194,8 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
             let connection = ::console::Connection {
                 tls,
                 address: client,
-                common_name: common_name.filter(|_| is_direct),
+                common_name,
+                may_be_proxy: !is_direct,
                 memory: memory.clone(),
                 login: None,
             };
@@ -220,6 +221,7 @@ pub async fn respond(front: Rc<Front>, mut request: Request<Inbound>, routes: Ht
                 tls: false,
                 address: client,
                 common_name,
+                may_be_proxy: false,
                 memory: memory.clone(),
                 login: None,
             };

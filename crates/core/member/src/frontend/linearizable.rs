@@ -418,6 +418,7 @@ impl Frontend {
                     read,
                     caller: user,
                     recipient,
+                    deadline,
                     ..
                 }),
             caller,
@@ -426,7 +427,7 @@ impl Frontend {
         else {
             return Served::Later;
         };
-        let token = *caller;
+        let (token, deadline) = (*caller, *deadline);
         let recipient = std::mem::take(recipient);
         if let Err(status) = read.check(user, view) {
             return Served::Done(Err(status));
@@ -457,6 +458,8 @@ impl Frontend {
             Read::Downgrade(request) => self.downgrade_now(id, &request, &view),
             Read::DowngradeForPeer => Served::Done(Ok(self.is_downgrading())),
             Read::Authenticate(request, client, memory) => {
+                // Our own timeout is for consensus. As in etcd, a login waits for the CPU as long as its client does.
+                self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));
                 match self.check_password(id, *request, client, memory) {
                     Ok(()) => Served::Later,
                     Err(status) => Served::Done(Err(status)),

@@ -542,19 +542,19 @@ impl Frontend {
                 }
                 _ => known,
             };
-            // Even a client with a password had no token until now. It only fetches one for a new stream.
-            if caller.user.is_empty() && !before.0 {
-                self.end_stream(token, Err(error::AUTH_JUST_ENABLED));
-                continue;
-            }
             let revision = match caller.user.is_empty() {
                 true => 0,
                 false => auth.revision(),
             };
             let caller = Caller { revision, ..caller };
-            self.hub.cancel_unless(token, &view, |key, range_end| {
-                auth.check_read(&caller, key, range_end)
-            });
+            let check = |key: &Bytes, range_end: &Bytes| auth.check_read(&caller, key, range_end);
+            // Even a client with a password had no token until now, so it is anonymous or has the name in its certificate.
+            // It only fetches a token for a new stream.
+            if !before.0 && (caller.user.is_empty() || !self.hub.all_pass(token, check)) {
+                self.end_stream(token, Err(error::AUTH_JUST_ENABLED));
+                continue;
+            }
+            self.hub.cancel_unless(token, &view, check);
         }
         view
     }

@@ -835,6 +835,26 @@ fn a_known_client_logs_in_before_many_new_clients() {
     assert_eq!(proposed(&mut rig).1.authenticate.unwrap().name, "a");
 }
 
+#[test]
+fn a_login_on_a_follower_outlasts_a_long_queue() {
+    let (mut rig, users) = locked();
+    rig.shared.raft_status.set_read_gate(false);
+    rig.hold_jobs = true;
+    assert_eq!(login(&mut rig, 1, "a", "pw"), Outcome::Pending);
+    let index = rig.index + 1;
+    for ask in rig.decided() {
+        let RaftRequest::ReadIndex { id } = ask else {
+            panic!("{ask:?}");
+        };
+        rig.front.handle(FrontendEvent::ReadIndex { id, index }, rig.now);
+    }
+    rig.set_auth(&users);
+    rig.pass(Duration::from_secs(60));
+    assert_eq!(rig.reply(1), None);
+    rig.run_jobs(1);
+    assert_eq!(proposed(&mut rig).1.authenticate.unwrap().name, "a");
+}
+
 /// If a client disconnects while its login is queued, its password is never hashed.
 #[test]
 fn cancelled_logins_need_no_job() {
@@ -936,6 +956,26 @@ fn watchers_are_cancelled_when_their_user_loses_the_permission() {
         (1, "", 1),
     ];
     assert_eq!(summary(&rig.responses(2)), expected);
+}
+
+#[test]
+fn a_watcher_whose_certificate_is_not_enough_may_log_in_once_authentication_is_enabled() {
+    for (name, key) in [("shared", "a"), ("a", "d")] {
+        let (mut rig, mut users) = (rig(false), Users::new());
+        rig.set_auth(&users);
+        rig.front
+            .stream_open(Token(1), Method::Watch, with_certificate(name), rig.now)
+            .unwrap();
+        rig.watch(1, watch_of(key, ""));
+        rig.responses(1);
+        users.enable();
+        rig.set_auth(&users);
+        rig.put(key, "secret");
+        assert_eq!(
+            rig.receive::<WatchResponse>(1),
+            (vec![], Some(Err(error::AUTH_JUST_ENABLED)))
+        );
+    }
 }
 
 #[test]

@@ -278,6 +278,20 @@ impl Hub {
         self.send(token, head);
     }
 
+    /// Whether [`Self::cancel_unless`] would leave all watchers of a stream alone.
+    pub(super) fn all_pass(
+        &self,
+        token: Token,
+        check: impl Fn(&Bytes, &Bytes) -> Result<(), Status>,
+    ) -> bool {
+        self.streams.get(&token).is_none_or(|stream| {
+            stream.ids.values().all(|id| {
+                let (key, range_end) = self.watchers[id].span.to_request();
+                check(&key, &range_end).is_ok()
+            })
+        })
+    }
+
     /// Cancels each watcher of a stream for which `check` fails. `check` receives the key and range end in the same
     /// form as in a watch request.
     pub(super) fn cancel_unless(

@@ -35,6 +35,10 @@ const JSON_FACTOR: usize = 2;
 /// clients, so large responses are converted on a pool thread, and large requests first let other connections run.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
+/// The most bytes of a stream's responses that the front thread converts to JSON itself. This is far less than
+/// [`INLINE_BYTES_MAX`], because one write can wake thousands of watchers, which then all run before any other client.
+const STREAM_INLINE_BYTES_MAX: usize = 4 << 10;
+
 /// How many requests a stream may forward before it lets other clients run.
 const REQUESTS_PER_POLL: usize = 64;
 
@@ -321,6 +325,7 @@ impl Exchange {
             sent_any: false,
             stopped,
             source: Some(source),
+            converting: None,
             begun: None,
             _permit: permit,
         };
@@ -433,6 +438,8 @@ pub struct Lines {
     deadline: Option<Pin<Box<dyn Future<Output = ()>>>>,
     /// `None` after the end of the stream.
     source: Option<Source>,
+    /// The conversion of the responses that we took from `source` last. We take no more until it has finished.
+    converting: Option<Pin<Box<dyn Future<Output = Converted>>>>,
     /// Lines that have been produced but not sent yet. This includes the stream's first lines, which we read early to
     /// choose the HTTP status code.
     begun: Option<Bytes>,
@@ -454,6 +461,46 @@ struct Part {
     text: Bytes,
     /// The error code, if the part contains only an error.
     failure: Option<Code>,
+}
+
+/// A stream's responses as lines of JSON.
+#[derive(Default)]
+struct Converted {
+    text: String,
+    /// Why a response couldn't be converted.
+    failure: Option<Status>,
+    /// The status of the stream, if it ends after these responses.
+    end: Option<Result<(), Status>>,
+}
+
+/// Converts a stream's responses to JSON, on a pool thread unless they are small.
+async fn to_lines(front: Rc<Front>, route: Route, polled: StreamPoll) -> Converted {
+    let StreamPoll { frames, end, .. } = polled;
+    let mut bytes = 0;
+    for frame in &frames {
+        front.metrics().sent(route, frame.len());
+        bytes += frame.len();
+    }
+    let convert = move || {
+        let mut converted = Converted {
+            end,
+            ..Converted::default()
+        };
+        for frame in frames {
+            match protojson::response(route, frame.parts.concat().into()) {
+                Ok(message) => converted.text.push_str(&format!("{{\"result\":{message}}}\n")),
+                Err(status) => converted.failure = Some(status),
+            }
+        }
+        converted
+    };
+    if bytes <= STREAM_INLINE_BYTES_MAX {
+        return convert();
+    }
+    front.in_background(convert).await.unwrap_or_else(|| Converted {
+        end: Some(Err(error::STOPPED)),
+        ..Converted::default()
+    })
 }
 
 impl Lines {
@@ -481,6 +528,11 @@ impl Lines {
         let Some(source) = &mut self.source else {
             return Poll::Ready(Ok(None));
         };
+        if let Some(converting) = &mut self.converting {
+            let converted = std::task::ready!(converting.as_mut().poll(cx));
+            self.converting = None;
+            return Poll::Ready(Ok(self.part(converted)));
+        }
         let polled = match source.poll_next(cx) {
             Poll::Pending if self.stopped.as_mut().poll(cx).is_ready() => ended(error::STOPPED),
             Poll::Pending => {
@@ -493,22 +545,19 @@ impl Lines {
             Poll::Ready(None) => return Poll::Ready(Ok(None)),
             Poll::Ready(Some(polled)) => polled,
         };
-        Poll::Ready(Ok(self.part(polled)))
+        let mut converting = Box::pin(to_lines(self.exchange.front.clone(), self.exchange.route, polled));
+        let Poll::Ready(converted) = converting.as_mut().poll(cx) else {
+            self.converting = Some(converting);
+            return Poll::Pending;
+        };
+        Poll::Ready(Ok(self.part(converted)))
     }
 
-    fn part(&mut self, polled: StreamPoll) -> Option<Part> {
+    fn part(&mut self, converted: Converted) -> Option<Part> {
         let route = self.exchange.route;
-        let mut out = String::new();
-        let mut failure = None;
-        for frame in polled.frames {
-            self.exchange.front.metrics().sent(route, frame.len());
-            match protojson::response(route, frame.parts.concat().into()) {
-                Ok(message) => out.push_str(&format!("{{\"result\":{message}}}\n")),
-                Err(status) => failure = Some(status),
-            }
-        }
+        let (mut out, mut failure) = (converted.text, converted.failure);
         let front = &self.exchange.front;
-        if let Some(end) = polled.end {
+        if let Some(end) = converted.end {
             let status = end.err();
             let code = status.as_ref().map_or(Code::Ok, |status| status.code);
             front.metrics().handled(route, code);

@@ -5,6 +5,7 @@
 //! safe, which means a read that was interrupted by a leader change, or a request that was rejected because its auth
 //! token was out of date.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -33,6 +34,8 @@ pub struct Client {
     /// Tracks how many calls are open, through its strong count. Each open call holds one strong reference, and the
     /// task that drives the connection holds one more.
     calls: Weak<()>,
+    /// The bytes that calls have queued for sending.
+    backlog: Arc<AtomicUsize>,
     endpoint: String,
     authority: String,
     /// The token that each call sends.
@@ -168,6 +171,7 @@ impl Client {
         Ok(Client {
             sender,
             calls,
+            backlog: Arc::default(),
             endpoint: endpoint.to_owned(),
             authority,
             token: Mutex::new(None),
@@ -318,6 +322,11 @@ impl Client {
         self.calls.strong_count() > self.sender.current_max_send_streams().min(calls_max)
     }
 
+    /// The bytes that are waiting to be written to the socket, including those of cancelled calls.
+    pub(crate) fn backlog_bytes(&self) -> usize {
+        self.backlog.load(Ordering::Relaxed)
+    }
+
     async fn open(&self, method: &str, metadata: &[(&str, &str)]) -> Result<Stream, Status> {
         let mut request = Request::post(format!("http://{}{method}", self.authority))
             .header("content-type", "application/grpc")
@@ -342,6 +351,7 @@ impl Client {
             send,
             response,
             self.receive_bytes_max,
+            self.backlog.clone(),
             self.calls.upgrade(),
         ))
     }

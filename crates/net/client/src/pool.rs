@@ -31,6 +31,9 @@ const PROBE_PATIENCE: Duration = Duration::from_secs(1);
 /// windows add up to half of the connection's window. Calls whose responses go unread therefore can't use up the
 /// connection's window and block other calls.
 const LASTING_CALLS_MAX: usize = (CONNECTION_WINDOW_BYTES / SMALL_WINDOW_BYTES / 2) as usize;
+/// A connection with this many unsent bytes gets no new calls. h2 only discards a cancelled call's request when it can
+/// write to the socket again, so the requests for a member that hangs would otherwise pile up without limit.
+const BACKLOG_BYTES_MAX: usize = 32 << 20;
 
 /// A kind of call. Each has its own connections, so that it can't use up the streams or the flow-control window of another.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -174,6 +177,7 @@ impl Endpoint {
         // Don't return a connection that has no room for more calls, so that the caller opens a new connection. The
         // full connection stays open until its last call ends.
         let client = lock(&self.connected)[lane as usize].clone();
+        let client = client.filter(|client| client.backlog_bytes() < BACKLOG_BYTES_MAX);
         client.filter(|client| lane == Lane::Short || !client.is_full(LASTING_CALLS_MAX))
     }
 

@@ -2,12 +2,35 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
 use api::error::{Code, Status};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::{RecvStream, SendStream};
 use http::HeaderMap;
+
+/// The estimated memory of a queued message in addition to its bytes, including the headers of its call.
+const MESSAGE_BYTES: usize = 2 << 10;
+
+/// A message that counts towards its connection's backlog until h2 has written or discarded it.
+struct Unsent {
+    message: Bytes,
+    backlog: Arc<AtomicUsize>,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.message
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        let bytes = MESSAGE_BYTES + self.message.len();
+        self.backlog.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
 
 enum Response {
     Waiting(h2::client::ResponseFuture),
@@ -21,6 +44,8 @@ pub struct Stream {
     response: Response,
     buffer: BytesMut,
     receive_bytes_max: usize,
+    /// The bytes that all calls on the connection have queued for sending.
+    backlog: Arc<AtomicUsize>,
     /// Held so that the connection can count its open calls. `None` if the connection had already ended.
     _open: Option<Arc<()>>,
 }
@@ -30,6 +55,7 @@ impl Stream {
         send: SendStream<Bytes>,
         response: h2::client::ResponseFuture,
         receive_bytes_max: usize,
+        backlog: Arc<AtomicUsize>,
         open: Option<Arc<()>>,
     ) -> Stream {
         Stream {
@@ -37,6 +63,7 @@ impl Stream {
             response: Response::Waiting(response),
             buffer: BytesMut::new(),
             receive_bytes_max,
+            backlog,
             _open: open,
         }
     }
@@ -49,8 +76,11 @@ impl Stream {
         self.send_frame(frame(message)?)
     }
 
-    pub(crate) fn send_frame(&mut self, frame: Bytes) -> Result<(), Status> {
-        self.send.send_data(frame, false).map_err(broken)
+    pub(crate) fn send_frame(&mut self, message: Bytes) -> Result<(), Status> {
+        let backlog = self.backlog.clone();
+        backlog.fetch_add(MESSAGE_BYTES + message.len(), Ordering::Relaxed);
+        let unsent = Bytes::from_owner(Unsent { message, backlog });
+        self.send.send_data(unsent, false).map_err(broken)
     }
 
     /// Sends a message that is already encoded.
@@ -61,8 +91,8 @@ impl Stream {
         let prefix = prefix(message.len())?;
         self.send
             .send_data(Bytes::copy_from_slice(&prefix), false)
-            .and_then(|()| self.send.send_data(message, false))
-            .map_err(broken)
+            .map_err(broken)?;
+        self.send_frame(message)
     }
 
     /// Tells the server that no more requests will follow (a half-close). Responses can still be received.

@@ -1,15 +1,19 @@
 //! Tests that a stalled or misbehaving client can't disturb other calls through the proxy.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use api::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RangeResponse};
 use api::method::Method;
 use bytes::Bytes;
 use h2::{Ping, Reason};
 use http::Request;
 use prost::Message as _;
-use tokio::net::TcpStream;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::task::spawn_local;
 
-use super::{FakeMember, TestProxy, run};
+use super::{FakeMember, TestProxy, config, run};
 use crate::grpc::caller::Caller;
 use crate::grpc::members::Members;
 
@@ -26,6 +30,29 @@ async fn check_read(members: &Members, member: &mut FakeMember) {
     });
     let read: RangeResponse = read.unwrap();
     assert_eq!(read.count, 7);
+}
+
+#[test]
+fn cancelled_requests_for_a_member_that_hangs_do_not_pile_up() {
+    // A SETTINGS and a WINDOW_UPDATE frame with large windows, so that the socket fills up before the windows do.
+    const GREETING: &[u8] = b"\0\0\x06\x04\0\0\0\0\0\0\x04\x70\0\0\0\0\0\x04\x08\0\0\0\0\0\x70\0\0\0";
+    run(async {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        spawn_local(async move {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket.write_all(GREETING).await.unwrap();
+            std::future::pending::<()>().await;
+        });
+        let members = Members::new(config(&address), 2 << 20).unwrap();
+        let request: Arc<[u8]> = vec![0; 1 << 20].into();
+        for _ in 0..100 {
+            let caller = Caller::proxy(Duration::from_millis(5));
+            let message = Bytes::from_owner(request.clone());
+            assert!(members.unary(Method::Put.path(), message, &caller).await.is_err());
+        }
+        assert!(Arc::strong_count(&request) < 40);
+    });
 }
 
 /// When a client is slow, the proxy stops reading the member's response to that client. This must not stall other

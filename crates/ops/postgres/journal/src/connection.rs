@@ -68,6 +68,8 @@ pub(crate) struct Connection {
     lookout: Option<Task<()>>,
     /// Whether the session has been found to have a journal's schema in our format.
     is_checked: bool,
+    /// Whether any call has succeeded so far.
+    has_served: bool,
     /// How long the last successful request took.
     last_took: Duration,
     /// How long the current session took to open, until somebody takes this value.
@@ -87,12 +89,13 @@ impl Connection {
             spare: None,
             lookout: None,
             is_checked: false,
+            has_served: false,
             last_took: Duration::ZERO,
             opened_in: None,
         }
     }
 
-    /// Runs `work` on the session, within `limit` from the moment when there is one.
+    /// Runs `work` on the session, within `limit` from the moment when there is one, unless a large response is still arriving.
     pub(crate) async fn with_session<T>(
         &mut self,
         limit: Duration,
@@ -124,13 +127,14 @@ impl Connection {
         let host = &session.host;
         let result = tokio::select! {
             biased;
-            result = timeout(limit, work(&session, &settings)) => result.unwrap_or_else(|_| {
+            result = work(&session, &settings) => result,
+            () = session.stalls_for(limit) => {
                 let message = format!(
                     "PostgreSQL at {host} hasn't answered within {limit:.1?}. Check the server, and that its \
                      synchronous standbys are connected"
                 );
                 Err(Error::new(ErrorKind::TimedOut, message))
-            }),
+            }
             successor = self.find_successor(&session), if is_main => {
                 (self.opened_in, self.session) = (Some(successor.connect_time), Some(successor));
                 Err(unavailable(format!("PostgreSQL at {host} has been replaced in a failover")))
@@ -201,7 +205,18 @@ impl Connection {
             .is_some_and(|session| !session.client.is_closed());
         let must_check = !(is_open && self.is_checked);
         let is_main = self.dialer.notifications.is_some();
+        let is_starting = is_main && !self.has_served;
         let work = async |session: &Session, settings: &Settings| {
+            // A new member can't tell which primary the others use. After a failover, the old one soon loses its standbys.
+            if is_starting
+                && settings.needs_standby
+                && let Some(rival) = session
+                    .rivals
+                    .iter()
+                    .find(|it| !it.server.lacks_standby(settings))
+            {
+                return Err(unavailable(errors::two_primaries(&session.host, &rival.host)));
+            }
             if must_check {
                 check_format(session, settings).await?;
                 if is_main && (!session.is_pooled || session.pooler_notifies == Some(true)) {
@@ -215,6 +230,7 @@ impl Connection {
         };
         let result = self.with_session(limit, work).await;
         self.is_checked = result.is_ok();
+        self.has_served |= result.is_ok();
         result
     }
 }
@@ -281,10 +297,15 @@ async fn run(
     }
     let client = &session.client;
     let schema = settings.quoted_schema();
+    // The functions of a round choose for themselves. For the others, this column has the last word, since it comes after the call.
+    let waits = match commit == Commit::Synchronous && !is_main {
+        true => ", set_config('synchronous_commit', 'on', true)",
+        false => "",
+    };
     // The statements are unnamed, which poolers in transaction mode need. They go out in the order of their first poll.
     let rows = join_all(calls.iter().map(async |call| {
         let mut query = format!(
-            "SELECT *, pg_postmaster_start_time() AS server FROM {schema}.{}(",
+            "SELECT *, pg_postmaster_start_time() AS server{waits} FROM {schema}.{}(",
             call.function
         );
         for number in 1..=call.arguments.len() {

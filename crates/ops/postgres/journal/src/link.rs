@@ -18,6 +18,11 @@ use crate::reports::Event;
 use crate::settings::Settings;
 use crate::values::{self, Argument, bytes, get, number};
 
+/// We can't see how much of an append the server has received, so its round gets extra time for sending it at 4 Mbit/s.
+const SENDING_MICROS_PER_BYTE: u64 = 2;
+/// The most extra time. After that, the clients have given up anyway.
+const SENDING_TIME_MAX: Duration = Duration::from_secs(6);
+
 /// Runs the requests of a journal stage on a thread of its own, which ends when the `Link` is dropped.
 pub struct Link {
     requests: UnboundedSender<(Request, Duration)>,
@@ -51,7 +56,7 @@ impl Link {
     }
 
     /// Sends a request without blocking. Exactly one [`Event::Response`] follows. Waiting for a connection and
-    /// running the request may each take `timeout`.
+    /// running the request may each take `timeout`, or longer if it moves a lot of data.
     pub fn send(&self, request: Request, timeout: Duration) {
         // The thread runs for as long as we exist.
         drop(self.requests.send((request, timeout)));
@@ -174,6 +179,8 @@ async fn round(connection: &mut Connection, round: &Round, timeout: Duration) ->
     let calls: Vec<Call<'_>> = append
         .chain([confirm_step(round, connection.settings.needs_standby)])
         .collect();
+    let size = round.append.as_ref().map_or(0, |append| append.data.len() as u64);
+    let timeout = timeout + Duration::from_micros(size * SENDING_MICROS_PER_BYTE).min(SENDING_TIME_MAX);
     let results = connection.call(&calls, Commit::Synchronous, timeout).await?;
     let (confirmed, append_results) = results.split_last().ok_or_else(unexpected)?;
     let mut appended = None;

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering};
 
 use journal_protocol::{BATCH_BYTES_MAX, ENTRY_BYTES_MAX};
 use tokio_postgres::types::Type;
@@ -38,6 +38,8 @@ pub(crate) struct Meter {
     parameter_bytes: usize,
     /// The process ID that the server has given at the login. A pooler makes one up.
     pub(crate) pid: Arc<AtomicI32>,
+    /// How many bytes of rows have arrived so far.
+    pub(crate) row_bytes: Arc<AtomicUsize>,
 }
 
 impl Meter {
@@ -80,6 +82,8 @@ impl Meter {
         let used = bytes.len().min(self.left);
         if matches!(self.message[0], KEY_DATA | COLUMNS) {
             self.message.extend(&bytes[..used]);
+        } else if self.message[0] == ROW {
+            self.row_bytes.fetch_add(used, Ordering::Relaxed);
         }
         self.left -= used;
         used

@@ -74,9 +74,10 @@ impl Postgres {
         rows.pop().ok_or_else(unexpected)
     }
 
-    /// Calls a function that returns a boolean, and commits asynchronously.
+    /// Calls a function that returns a boolean, and may write megabytes. Its commit waits for the standbys, because a backlog
+    /// of WAL would hold up the rounds of all journals on the server.
     fn ask(&mut self, function: &'static str, arguments: Vec<Argument<'_>>) -> Result<bool, Error> {
-        get(&self.call(function, Commit::Asynchronous, arguments)?, function)
+        get(&self.call(function, Commit::Synchronous, arguments)?, function)
     }
 
     /// Runs a statement, and returns its row. There is none if it relies on `upgrade.sql`, and that hasn't been installed.

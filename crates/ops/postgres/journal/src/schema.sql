@@ -296,7 +296,7 @@ SET enable_bitmapscan = off AS $$ BEGIN
         WHERE c.first_row <= at_row;
 END $$;
 
--- Locks the upload, and says whether it is `wanted`. Nothing depends on these commits, so they don't wait.
+-- Locks the upload, and says whether it is `wanted`. Nothing depends on these commits, so they only wait if the driver asks.
 CREATE FUNCTION is_uploading(wanted bigint) RETURNS boolean LANGUAGE plpgsql AS $$ BEGIN
     PERFORM set_config('synchronous_commit', 'off', true);
     RETURN coalesce((SELECT id = wanted FROM upload FOR NO KEY UPDATE), false);

@@ -2,7 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
@@ -25,6 +25,10 @@ pub(crate) const COMMITS_ALONE: &str =
 
 /// A shorter password isn't masked in error messages, because it would match harmless words.
 const MASKED_PASSWORD_BYTES_MIN: usize = 6;
+
+/// A request only misses its deadline if less than this has arrived in that time. A row can't be read in parts, so a member
+/// behind a thin link would otherwise never get past a large one.
+const PROGRESS_BYTES_MIN: usize = 64 << 10;
 
 /// Holds the row number of the latest notification.
 pub(crate) type Notifications = watch::Sender<u64>;
@@ -49,6 +53,8 @@ pub(crate) struct Session {
     /// A channel of this session's own, whose notifications wake `tested`.
     pub(crate) test_channel: String,
     pub(crate) tested: Arc<Notify>,
+    /// How many bytes of rows have arrived so far.
+    row_bytes: Arc<AtomicUsize>,
     _reader: Task<()>,
 }
 
@@ -87,6 +93,17 @@ impl<T> Drop for Task<T> {
 }
 
 impl Session {
+    /// Returns once `limit` has passed without any progress in a large response.
+    pub(crate) async fn stalls_for(&self, limit: Duration) {
+        loop {
+            let before = self.row_bytes.load(Ordering::Relaxed);
+            tokio::time::sleep(limit).await;
+            if self.row_bytes.load(Ordering::Relaxed).wrapping_sub(before) < PROGRESS_BYTES_MIN {
+                return;
+            }
+        }
+    }
+
     /// Asks the server again about its standbys, which may have returned since the login.
     pub(crate) async fn refresh(&mut self, settings: &Settings) -> Result<(), Error> {
         let row = self.client.query_typed_one(&server_query(settings), &[]).await;
@@ -158,6 +175,7 @@ async fn log_in(
     let socket = Socket::open(settings, host, address, uses_tls).await?;
     let is_encrypted = socket.is_encrypted;
     let announced_pid = socket.meter.pid.clone();
+    let row_bytes = socket.meter.row_bytes.clone();
     // The socket has already negotiated TLS, so these two settings keep `tokio-postgres` from asking the server again.
     login.ssl_mode(if is_encrypted {
         SslMode::Require
@@ -217,6 +235,7 @@ async fn log_in(
         is_appending: AtomicBool::new(false),
         test_channel,
         tested,
+        row_bytes,
         _reader: reader,
     })
 }

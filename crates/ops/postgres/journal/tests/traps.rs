@@ -60,6 +60,23 @@ fn a_cancelled_wait_for_a_standby_fails_the_round() {
 
 #[test]
 #[ignore = "needs PostgreSQL"]
+fn an_upload_cannot_outrun_the_standbys() {
+    let (cluster, journal, _) = start_with_member(1);
+    ignore_standbys(&cluster);
+    let upload = thread::spawn(move || {
+        let mut engine = Postgres::new(&journal)?;
+        Upload::begin(&mut engine, 2, first())?.put(&mut engine, b"a chunk")
+    });
+    eventually("the chunk waits for a standby", || {
+        assert!(!upload.is_finished());
+        waiting(&cluster) == 1
+    });
+    cluster.set(0, "synchronous_standby_names", "*").unwrap();
+    upload.join().unwrap().unwrap();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
 fn a_row_that_a_restart_has_made_visible_still_waits_for_a_standby() {
     let (mut cluster, journal, mut member) = start_with_member(1);
     ignore_standbys(&cluster);

@@ -40,7 +40,7 @@ const ERROR_CHARS_MAX: usize = 600;
 /// The objects under a prefix in a bucket. The methods block, so they must not be called from async code. A missing
 /// object is reported as [`ErrorKind::NotFound`], and a refused request as [`ErrorKind::PermissionDenied`].
 pub struct Bucket {
-    store: Box<dyn ObjectStore>,
+    store: service::Store,
     prefix: Path,
     runtime: Runtime,
     token_file: Option<TokenFile>,
@@ -52,7 +52,7 @@ impl Bucket {
     ///
     /// # Errors
     /// Fails if the URL is invalid. The message says what is allowed, without quoting the URL, which may contain a
-    /// secret.
+    /// secret. Unusable credentials or certificates fail each request instead.
     pub fn open(scheme: &str, path: &str, options: &str) -> Result<Bucket, String> {
         let (store, prefix) = service::open(scheme, path, options)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -69,9 +69,9 @@ impl Bucket {
         let path = self.path(path)?;
         let first = read_part(content)?;
         if first.len() < PART_BYTES {
-            return self.wait(self.store.put(&path, first.into())).map(drop);
+            return self.wait(self.store()?.put(&path, first.into())).map(drop);
         }
-        let mut upload = self.wait(self.store.put_multipart(&path))?;
+        let mut upload = self.wait(self.store()?.put_multipart(&path))?;
         let uploaded = self.upload_parts(&mut *upload, first, content);
         if uploaded.is_err() {
             let _ = self.wait(upload.abort());
@@ -97,7 +97,7 @@ impl Bucket {
         let mut options = GetOptions::default();
         options.extensions.insert(connector::Streamed);
         let chunks = self
-            .wait(self.store.get_opts(&self.path(path)?, options))?
+            .wait(self.store()?.get_opts(&self.path(path)?, options))?
             .into_stream();
         Ok(Download {
             bucket: self,
@@ -108,9 +108,9 @@ impl Bucket {
 
     /// Lists a folder. Each name comes with the object's size in bytes, or `None` for a subfolder.
     pub fn children(&self, folder: &str) -> io::Result<Vec<(String, Option<u64>)>> {
-        let folder = self.path(folder)?;
+        let (store, folder) = (self.store()?, self.path(folder)?);
         let listing =
-            async { tokio::time::timeout(LISTING_MAX, self.store.list_with_delimiter(Some(&folder))).await };
+            async { tokio::time::timeout(LISTING_MAX, store.list_with_delimiter(Some(&folder))).await };
         let listing = self
             .wait(async { Ok(listing.await) })??
             .map_err(|error| convert(&error))?;
@@ -126,7 +126,11 @@ impl Bucket {
 
     /// Deletes an object.
     pub fn remove(&self, path: &str) -> io::Result<()> {
-        self.wait(self.store.delete(&self.path(path)?))
+        self.wait(self.store()?.delete(&self.path(path)?))
+    }
+
+    fn store(&self) -> io::Result<&dyn ObjectStore> {
+        (self.store.as_deref()).map_err(|problem| io::Error::other(problem.clone()))
     }
 
     fn path(&self, path: &str) -> io::Result<Path> {

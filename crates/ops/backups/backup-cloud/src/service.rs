@@ -25,8 +25,12 @@ const RETRY_SPAN_MAX: Duration = Duration::from_secs(600);
 
 struct Options<'a>(BTreeMap<&'a str, &'a str>);
 
+/// A client, or what is wrong with the credentials or the CA file. Those change without anybody touching the member's
+/// settings, so they must only fail its backups, and not its next start.
+pub(crate) type Store = Result<Box<dyn ObjectStore>, String>;
+
 /// Builds the client for a bucket URL. Returns the client and the path prefix within the bucket.
-pub(crate) fn open(scheme: &str, path: &str, options: &str) -> Result<(Box<dyn ObjectStore>, Path), String> {
+pub(crate) fn open(scheme: &str, path: &str, options: &str) -> Result<(Store, Path), String> {
     if path.contains(['@', ':']) {
         return Err(
             "the URL must not contain credentials or a port; use environment variables and ?endpoint="
@@ -34,11 +38,9 @@ pub(crate) fn open(scheme: &str, path: &str, options: &str) -> Result<(Box<dyn O
         );
     }
     let options = Options::parse(scheme, options)?;
-    check_variables(scheme)?;
-    let connector = Connector::new(
-        options.get("cacert").unwrap_or_default(),
-        options.flag("insecure")? == Some(true),
-    )?;
+    let allows_http = options.flag("insecure")? == Some(true);
+    let ca_file = options.get("cacert").unwrap_or_default();
+    let connector = check_variables(scheme).and_then(|()| Connector::new(ca_file, allows_http));
     let retry = RetryConfig {
         max_retries: RETRIES_MAX,
         retry_timeout: RETRY_SPAN_MAX,
@@ -47,21 +49,17 @@ pub(crate) fn open(scheme: &str, path: &str, options: &str) -> Result<(Box<dyn O
     let mut parts = path.splitn(if scheme == "az" { 3 } else { 2 }, '/');
     let mut name = |what: &str| check_name(what, parts.next().unwrap_or_default());
     let store = match scheme {
-        "s3" => s3(name("bucket")?, &options)?
-            .with_retry(retry)
-            .with_http_connector(connector)
-            .build()
-            .map(boxed),
+        "s3" => {
+            let builder = s3(name("bucket")?, &options)?.with_retry(retry);
+            connector.and_then(|connector| boxed(builder.with_http_connector(connector).build()))
+        }
         "gs" => {
             let mut builder = GoogleCloudStorageBuilder::from_env().with_bucket_name(name("bucket")?);
             if let Some(endpoint) = options.endpoint(None)? {
                 builder = builder.with_base_url(&endpoint);
             }
-            builder
-                .with_retry(retry)
-                .with_http_connector(connector)
-                .build()
-                .map(boxed)
+            let builder = builder.with_retry(retry);
+            connector.and_then(|connector| boxed(builder.with_http_connector(connector).build()))
         }
         _ => {
             let mut builder = MicrosoftAzureBuilder::from_env()
@@ -70,20 +68,17 @@ pub(crate) fn open(scheme: &str, path: &str, options: &str) -> Result<(Box<dyn O
             if let Some(endpoint) = options.endpoint(builder.get_config_value(&AzureConfigKey::Endpoint))? {
                 builder = builder.with_endpoint(endpoint);
             }
-            builder
-                .with_retry(retry)
-                .with_http_connector(connector)
-                .build()
-                .map(boxed)
+            let builder = builder.with_retry(retry);
+            connector.and_then(|connector| boxed(builder.with_http_connector(connector).build()))
         }
     };
     let prefix = Path::parse(parts.next().unwrap_or_default())
         .map_err(|_| "the prefix has an empty or invalid part")?;
-    Ok((store.map_err(|error| error.to_string())?, prefix))
+    Ok((store, prefix))
 }
 
-fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
-    Box::new(store)
+fn boxed(built: object_store::Result<impl ObjectStore>) -> Store {
+    Ok(Box::new(built.map_err(|error| error.to_string())?))
 }
 
 fn s3(bucket: &str, options: &Options<'_>) -> Result<AmazonS3Builder, String> {

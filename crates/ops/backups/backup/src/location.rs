@@ -152,4 +152,12 @@ mod tests {
             "file:///var/backups"
         );
     }
+
+    #[test]
+    #[cfg(feature = "cloud")]
+    fn a_missing_certificate_fails_the_requests_and_not_the_start() {
+        let location = Location::open("s3://bucket?cacert=/no/such/file").unwrap();
+        let error = location.clusters().unwrap_err().to_string();
+        assert!(error.contains("/no/such/file"), "{error}");
+    }
 }

@@ -164,6 +164,8 @@ podDisruptionBudget:
 
 # Changes to a probe's initialDelaySeconds, periodSeconds, timeoutSeconds or failureThreshold. By default, a member has
 # half an hour to start, is restarted after hanging for two minutes, and leaves the Service after about ten seconds.
+# It joins the Service 15 seconds after its start at the earliest, which paces rolling updates. With a single member,
+# that only prolongs each restart, so set readinessProbe.initialDelaySeconds to 0.
 startupProbe: {}
 livenessProbe: {}
 readinessProbe: {}

@@ -24,7 +24,7 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
             Command::new("settings")
                 .about("Checks the server's variables, and its flags after --")
                 .arg(Arg::new("flags").num_args(0..).last(true)),
-            Command::new("maintenance").about("Refuses a rollback into maintenance mode"),
+            Command::new("maintenance").about("Refuses an upgrade or a rollback into maintenance mode"),
             Command::new("secrets")
                 .about("Renews the chart's certificates")
                 .args([
@@ -52,7 +52,9 @@ pub fn run(args: &[String], env: &[(String, String)]) -> ExitCode {
             check_settings(&Vec::from_iter(flags), env)
         }
         Some(("maintenance", _)) => Err(
-            "that revision has maintenance=true, which would stop all members. Pick another from 'helm history'".to_owned(),
+            "maintenance=true would stop all members. If you want that, add --no-hooks. Otherwise upgrade with \
+             --set maintenance=false, or roll back to another revision from 'helm history'"
+                .to_owned(),
         ),
         Some((_, matches)) => serde_json::from_str(matches.get_one("wanted").map_or("", String::as_str))
             .map_err(|error| format!("invalid --wanted: {error}"))
@@ -76,12 +78,17 @@ fn check_settings(args: &[String], env: &[(String, String)]) -> Result<(), Strin
         read_file: &|_| Ok(format!("{name}={scheme}://{name}:2380")),
         default_host: &|| None,
     };
+    let refused = |error: &dyn std::fmt::Display| format!("the members would refuse their settings: {error}");
     match config::load(&sources, &mut Vec::new()) {
-        Ok(_) => Ok(()),
+        Ok(config::Loaded::Run(config)) => match config.backup.map(|it| backup::Location::open(&it.target)) {
+            Some(Err(error)) => Err(refused(&error)),
+            _ => Ok(()),
+        },
+        Ok(config::Loaded::Print(_)) => Ok(()),
         Err(ConfigError::Shadowed(variable)) => Err(format!(
             "both {variable} and its flag are set, so remove the flag from settings"
         )),
-        Err(error) => Err(format!("the members would refuse their settings: {error}")),
+        Err(error) => Err(refused(&error)),
     }
 }
 
@@ -126,4 +133,22 @@ fn prepare_members(matches: &ArgMatches) -> Result<(), String> {
         list.update(&old["data"]).map_err(not_restored)?;
     }
     waited
+}
+
+#[cfg(all(test, feature = "cloud"))]
+mod tests {
+    #[test]
+    fn the_backup_url_is_checked_although_its_files_are_not_mounted() {
+        for (options, is_refused) in [
+            ("endpoint=http://minio:9000", true),
+            ("cacert=/not/mounted", false),
+        ] {
+            let flags = [format!("--backup-target=s3://bucket?{options}")];
+            assert_eq!(
+                super::check_settings(&flags, &[]).is_err(),
+                is_refused,
+                "{options}"
+            );
+        }
+    }
 }

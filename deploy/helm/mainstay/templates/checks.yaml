@@ -13,6 +13,12 @@
     {{- fail (printf "Remove settings.%s, because the chart controls this flag. 'helm show values' lists what you can set instead." $flag) }}
   {{- end }}
 {{- end }}
+{{- range .Values.extraEnv }}
+  {{- $flag := trimPrefix "ETCD_" .name | lower | replace "_" "-" }}
+  {{- if and (hasPrefix "ETCD_" .name) (or .value .valueFrom) (hasKey $settings $flag) (not (kindIs "invalid" (get $settings $flag))) }}
+    {{- fail (printf "The members wouldn't start with both settings.%s and %s. Move the value from extraEnv to settings." $flag .name) }}
+  {{- end }}
+{{- end }}
 {{- $writable := list "/dev" "/tmp" "/var/lib/etcd" }}
 {{- if $backup.existingClaim }}{{ $writable = append $writable "/backups" }}{{ end }}
 {{- range .Values.extraVolumeMounts }}{{ if not .readOnly }}{{ $writable = append $writable .mountPath }}{{ end }}{{ end }}

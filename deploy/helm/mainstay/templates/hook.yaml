@@ -26,8 +26,9 @@ nothing here may depend on the current number of members. docs/decisions/helm-ch
             {{- end }}
         {{- end }}
 {{- if .Values.maintenance }}
+{{- /* Helm can bring this value back from an old revision. Argo CD renders as for an installation, which has to pass. */}}
 ---
-{{ include "mainstay.upgradeHook" (list . "refusal" 0) | replace "pre-upgrade," "" }}
+{{ include "mainstay.upgradeHook" (list . "refusal" 0) | replace (.Release.IsUpgrade | ternary "" "pre-upgrade,") "" }}
       automountServiceAccountToken: false
       containers:
         - name: refusal

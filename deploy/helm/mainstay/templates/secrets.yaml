@@ -84,6 +84,12 @@ spec:
   issuerRef: {{ toJson $issuer }}
 
 {{- else }}
+{{- /* Running pods keep the files of a deleted Secret, but would load a certificate from a new CA. */}}
+{{- $running := lookup "apps/v1" (empty $.Values.journal.url | ternary "StatefulSet" "Deployment") $namespace $name }}
+{{- $isInUse := and (contains (quote $secretName) (toJson $running)) (dig "status" "readyReplicas" 0 $running) }}
+{{- if and $isInUse (not (lookup "v1" "Secret" $namespace $caName)) (not (lookup "v1" "Secret" $namespace $secretName)) }}
+  {{- fail (printf "The Secrets %s and %s are missing, and nobody would trust a new CA. Restore them. If you do want a new CA, stop the members first: kubectl delete --namespace %s %s %s" $caName $secretName $namespace (lower $running.kind) $name) }}
+{{- end }}
 {{- $certificates = append $certificates (dict "authority" $caName "secret" $secretName "commonName" $commonName "hosts" (uniq $hosts)) }}
 {{- $secrets = concat $secrets (list $caName $secretName) }}
 {{- end }}

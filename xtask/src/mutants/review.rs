@@ -174,8 +174,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "end a large read at the timeout for its read index",
         "crates/core/member/src/frontend/linearizable.rs",
-        "self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));",
-        "",
+        "self.set_deadline(id, deadline.map(|at| (at, GIVEN_UP)));\n                self.start_read_job",
+        "self.start_read_job",
         "member/lib the_timeout_for_a_read_index",
     ),
     mutant(

@@ -145,7 +145,8 @@ settings:
 #   - {prefix: /tenants/*/, bytes: 100MiB, keys: 10000}
 limits: []
 
-# Stop the members but keep their pods, so that you can run "mainstay recover" on their volumes.
+# Stop the members but keep their pods, so that you can run "mainstay recover" on their volumes. An upgrade needs
+# --no-hooks for this, so that an old revision can't bring it back by accident.
 maintenance: false
 
 # "required" never puts two members on one node, and we recommend it for production. "preferred" also works if there

@@ -304,16 +304,20 @@ impl Frontend {
         voters == 1 || self.connected(&info) >= quorum(voters + 1)
     }
 
-    /// Whether member `id` can be removed safely: it is a learner, it is disconnected or full anyway, or the other healthy
+    /// Whether member `id` can be removed safely: it is a learner, it is disconnected anyway, or the other healthy
     /// voters form a quorum (etcd: server.go, mayRemoveMember).
     fn may_do_without(&self, info: &ClusterInfo, id: MemberId) -> bool {
         let mut learners = info.members.iter().filter(|member| member.is_learner);
         if learners.any(|member| member.id == id)
-            || id != self.config.member_id && self.shared.working_since(id).is_none()
+            || id != self.config.member_id && self.shared.active_since(id).is_none()
         {
             return true;
         }
         let (voters, _) = count(info, None);
+        // A member with a full disk isn't among the healthy ones, but the quorum may still depend on it.
+        if id != self.config.member_id && self.shared.working_since(id).is_none() {
+            return self.connected(info) >= quorum(voters.saturating_sub(1));
+        }
         self.connected(info) > 1 + voters.saturating_sub(1) / 2
     }
 

@@ -980,19 +980,22 @@ fn a_stopped_member_refuses_pending_and_new_requests() {
 #[test]
 fn a_member_with_a_full_disk_counts_as_down_for_membership_changes() {
     let (healthy, full) = (MemberId(2), MemberId(3));
-    // Each row has whether that disk is full, the member to remove (or else one is added), and whether that is refused.
-    for (is_full, removed, is_refused) in [
-        (false, None, false),
-        (true, None, true),
-        (false, Some(healthy), false),
-        (true, Some(healthy), true),
-        (true, Some(full), false),
+    // Each row has whether the healthy member is up, whether that disk is full, the member to remove (or else one is
+    // added), and whether that is refused.
+    for (is_up, is_full, removed, is_refused) in [
+        (true, false, None, false),
+        (true, true, None, true),
+        (true, false, Some(healthy), false),
+        (true, true, Some(healthy), true),
+        (true, true, Some(full), false),
+        (false, true, Some(full), true),
     ] {
         let (mut rig, mut info) = (Rig::new(), cluster_info());
         let own = info.members[0].clone();
         (info.members).extend([healthy, full].map(|id| MemberInfo { id, ..own.clone() }));
         rig.shared.set_cluster_info(info);
-        (rig.shared).set_active([healthy, full].map(|id| (id, Instant::default())).into());
+        let active = is_up.then_some(healthy).into_iter().chain([full]);
+        (rig.shared).set_active(active.map(|id| (id, Instant::default())).collect());
         rig.shared.set_disk_full(full, is_full);
         let outcome = match removed {
             Some(id) => rig.call(1, Method::MemberRemove, &pb::MemberRemoveRequest { id: id.0 }),

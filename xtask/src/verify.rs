@@ -103,11 +103,12 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     };
     // A pass only counts for the same compilers and the same user, since some tests do more as root.
     let setting = output(Command::new("sh").args(["-c", "rustc --version; go version; id -u"]))?;
-    let records = Records::new(
+    let mut records = Records::new(
         root(),
         target().join("verify/records"),
         format!("{profile}\n{setting}"),
     );
+    records.uses_ledger = options.release;
     if options.list {
         return list(&steps, &records);
     }
@@ -153,6 +154,7 @@ impl Verification {
         let mut due = Vec::new();
         for step in steps {
             let key = self.records.key(step)?;
+            self.records.update_ledger(step, &key)?;
             match self.records.pass(step, &key).filter(|_| !again) {
                 Some(pass) => self.report.add(step.name, Outcome::Remembered(pass)),
                 None => due.push(Due { step, key }),
@@ -241,6 +243,6 @@ impl Verification {
             Outcome::Passed(pass)
         };
         self.report.add(due.step.name, outcome);
-        Ok(())
+        self.records.update_ledger(due.step, &due.key)
     }
 }

@@ -2,8 +2,11 @@
 //!
 //! There is one file for each [`Key`], and it gets a line for each attempt. A line is either `failed`, or `passed`
 //! followed by the seconds and the notes, with tabs between them. An attempt that was interrupted leaves no line.
+//!
+//! The check of a release takes longer than one may have a machine for. It therefore also keeps each step's latest
+//! attempt in [`LEDGER`], a file in the repository whose lines begin with the step's name and its key.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::Write;
@@ -21,12 +24,16 @@ use crate::output;
 /// A step prints a line that begins like this for each part of it that can't run on this machine.
 const SKIPPED: &str = "skipped: ";
 
+/// It is no step's input, or recording a pass would undo it.
+const LEDGER: &str = "xtask/verified.tsv";
+
 /// The results of all earlier runs.
 pub struct Records {
     root: PathBuf,
     directory: PathBuf,
     /// Everything outside the repository that a result depends on.
     setting: String,
+    pub uses_ledger: bool,
 }
 
 /// A hash of everything that decides the result of a step, in hexadecimal digits.
@@ -87,6 +94,7 @@ impl Records {
             root,
             directory,
             setting,
+            uses_ledger: false,
         }
     }
 
@@ -113,6 +121,7 @@ impl Records {
         {
             names.extend(self.list(files)?);
         }
+        names.remove(LEDGER);
         for name in names {
             // Git also lists links to directories, which have no content.
             let path = self.root.join(&name);
@@ -178,8 +187,37 @@ impl Records {
         self.append(key, &fields.join("\t"))
     }
 
+    /// Copies the step's latest attempt into the ledger, if we use it.
+    pub fn update_ledger(&self, step: &Step, key: &Key) -> Result<(), String> {
+        let text = self.read(key);
+        let Some(latest) = text.lines().last().filter(|_| self.uses_ledger) else {
+            return Ok(());
+        };
+        let mut ledger = self.ledger();
+        ledger.insert(step.name.to_owned(), format!("{}\t{latest}", key.0));
+        let lines = ledger
+            .iter()
+            .map(|(name, rest)| [name, "\t", rest, "\n"].concat());
+        fs::write(self.root.join(LEDGER), String::from_iter(lines))
+            .map_err(|error| format!("{LEDGER}: {error}"))
+    }
+
+    /// The rest of each step's line, by the step's name.
+    fn ledger(&self) -> BTreeMap<String, String> {
+        let text = fs::read_to_string(self.root.join(LEDGER)).ok();
+        let text = text.filter(|_| self.uses_ledger).unwrap_or_default();
+        let lines = text.lines().filter_map(|line| line.split_once('\t'));
+        lines
+            .map(|(name, rest)| (name.to_owned(), rest.to_owned()))
+            .collect()
+    }
+
+    /// The attempts on this machine, or else the one in the ledger.
     fn read(&self, key: &Key) -> String {
-        fs::read_to_string(self.directory.join(&key.0)).unwrap_or_default()
+        let own = fs::read_to_string(self.directory.join(&key.0)).ok();
+        let attempt = |line: String| Some(line.strip_prefix(&key.0)?.trim_start().to_owned());
+        own.or_else(|| self.ledger().into_values().find_map(attempt))
+            .unwrap_or_default()
     }
 
     fn append(&self, key: &Key, line: &str) -> Result<(), String> {

@@ -48,7 +48,8 @@ impl Repository {
 
     fn begin(&self) -> Result<Verification, String> {
         let work = self.path().join("work");
-        let records = Records::new(self.path().to_owned(), work.join("records"), String::new());
+        let mut records = Records::new(self.path().to_owned(), work.join("records"), String::new());
+        records.uses_ledger = self.path().join("xtask").exists();
         Verification::begin(self.shell(), records, work)
     }
 
@@ -134,6 +135,36 @@ fn a_step_is_only_repeated_if_its_inputs_have_changed() {
         }],
         false,
         &["a/code FAILED exit status: 1"],
+    );
+}
+
+#[test]
+fn the_ledger_carries_results_to_another_machine() {
+    let repository = Repository::new();
+    fs::create_dir(repository.path().join("xtask")).expect("created");
+    repository.write(".gitignore", "work");
+    let table = [Step {
+        name: "a/all",
+        inputs: &["."],
+        script: "test ! -e work/fails",
+        ..STEP
+    }];
+    let check_on_a_new_machine = |fails: bool, expected: &str| {
+        let work = repository.path().join("work");
+        let _ = fs::remove_dir_all(&work);
+        fs::create_dir(work).expect("created");
+        if fails {
+            repository.write("work/fails", "");
+        }
+        repository.check(&table, !fails, &[expected]);
+    };
+    check_on_a_new_machine(false, "a/all passed");
+    check_on_a_new_machine(false, "a/all passed in an earlier run");
+    repository.write("code", "2");
+    check_on_a_new_machine(true, "a/all FAILED exit status: 1");
+    check_on_a_new_machine(
+        false,
+        "a/all passed on a retry second try: the whole step, which has failed 1× with the same inputs",
     );
 }
 

@@ -20,6 +20,7 @@
 mod attempts;
 mod config;
 mod connect;
+mod counted;
 mod dial;
 mod dns;
 mod error;
@@ -34,6 +35,7 @@ pub use api::keys::prefix_end;
 pub use attempts::{connect_tcp, first_success};
 pub use config::{Config, Identity, Keepalive};
 pub use connect::{Client, REQUIRE_LEADER};
+pub use counted::counted;
 pub use dial::{Io, RawConnection, open, set_socket_options};
 pub use dns::names_of;
 pub use error::Error;

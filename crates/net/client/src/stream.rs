@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Poll, ready};
 
 use api::error::{Code, Status};
@@ -12,25 +12,6 @@ use http::HeaderMap;
 
 /// The estimated memory of a queued message in addition to its bytes, including the headers of its call.
 const MESSAGE_BYTES: usize = 2 << 10;
-
-/// A message that counts towards its connection's backlog until h2 has written or discarded it.
-struct Unsent {
-    message: Bytes,
-    backlog: Arc<AtomicUsize>,
-}
-
-impl AsRef<[u8]> for Unsent {
-    fn as_ref(&self) -> &[u8] {
-        &self.message
-    }
-}
-
-impl Drop for Unsent {
-    fn drop(&mut self) {
-        let bytes = MESSAGE_BYTES + self.message.len();
-        self.backlog.fetch_sub(bytes, Ordering::Relaxed);
-    }
-}
 
 enum Response {
     Waiting(h2::client::ResponseFuture),
@@ -77,9 +58,7 @@ impl Stream {
     }
 
     pub(crate) fn send_frame(&mut self, message: Bytes) -> Result<(), Status> {
-        let backlog = self.backlog.clone();
-        backlog.fetch_add(MESSAGE_BYTES + message.len(), Ordering::Relaxed);
-        let unsent = Bytes::from_owner(Unsent { message, backlog });
+        let unsent = crate::counted(message, MESSAGE_BYTES, &self.backlog);
         self.send.send_data(unsent, false).map_err(broken)
     }
 

@@ -62,21 +62,6 @@ pub struct Cache {
     writes_count: u64,
 }
 
-/// A response that counts towards [`Cache::live_bytes`] for as long as anybody has it.
-struct Counted(Bytes, Arc<AtomicUsize>);
-
-impl AsRef<[u8]> for Counted {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.1.fetch_sub(self.0.len(), Ordering::Relaxed);
-    }
-}
-
 struct Entry {
     response: Bytes,
     key: Bytes,
@@ -151,8 +136,7 @@ impl Cache {
         if self.live_bytes.load(Ordering::Relaxed) + response.len() > 2 * BYTES_MAX {
             return;
         }
-        self.live_bytes.fetch_add(response.len(), Ordering::Relaxed);
-        let response = Bytes::from_owner(Counted(response, self.live_bytes.clone()));
+        let response = client::counted(response, 0, &self.live_bytes);
         self.last_use += 1;
         self.bytes += response.len();
         self.uses.insert(self.last_use, key.clone());

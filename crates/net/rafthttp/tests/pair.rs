@@ -403,3 +403,14 @@ fn a_peer_is_reported_down_once_its_streams_have_closed_and_its_port_refuses() {
     });
     assert!(down.iter().all(|id| *id == MemberId(2)), "{down:?}");
 }
+
+#[test]
+fn a_probe_tells_whether_the_other_disk_is_full() {
+    let (one, other) = pair();
+    other.handler.set(|record| record.is_disk_full = true);
+    for (member, expected) in [(&one, (other.id, true)), (&other, (one.id, false))] {
+        (member.handler).wait("a probe", |record| {
+            record.probed.contains(&expected).then_some(())
+        });
+    }
+}

@@ -159,7 +159,7 @@ pub struct Shared {
     active: ArcSwap<BTreeMap<MemberId, Instant>>,
     /// Whether each peer knows read replicas, with the start of the connection on which it has answered.
     replica_support: Mutex<BTreeMap<MemberId, (Instant, bool)>>,
-    /// The peers that have last reported a full disk.
+    /// The connected peers that have last reported a full disk.
     full_peers: Mutex<BTreeSet<MemberId>>,
 }
 
@@ -229,6 +229,8 @@ impl Shared {
 
     /// Records which members are connected, and since when. Called by the transport.
     pub fn set_active(&self, since: BTreeMap<MemberId, Instant>) {
+        // A member that returns may have another disk, or run etcd.
+        lock(&self.full_peers).retain(|id| since.contains_key(id));
         self.active.store(Arc::new(since));
     }
 

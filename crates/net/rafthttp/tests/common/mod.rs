@@ -29,6 +29,9 @@ pub struct Record {
     pub accepted: Vec<(Vec<u8>, Message)>,
     pub removed: Vec<MemberId>,
     pub removed_from_cluster: usize,
+    pub is_disk_full: bool,
+    /// Each probed member, and whether its disk was full.
+    pub probed: Vec<(MemberId, bool)>,
     pub requests: Vec<HttpRequest>,
     pub counts: Vec<Count>,
     pub lines: Vec<LogLine>,
@@ -108,6 +111,14 @@ impl RaftHandler for Recorder {
         } else {
             Ok(())
         }
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.record.lock().unwrap().is_disk_full
+    }
+
+    fn probed(&self, id: MemberId, is_disk_full: bool) {
+        self.note(|record| record.probed.push((id, is_disk_full)));
     }
 
     fn is_removed(&self, id: MemberId) -> bool {

@@ -13,9 +13,9 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use crate::error::Error;
 use crate::files;
 
-/// The maximum size of a CRL file, enough for about 200,000 certificates. It is limited because the file is parsed on a
-/// thread that also serves clients.
-const FILE_BYTES_MAX: u64 = 8 << 20;
+/// The maximum size of a CRL file, enough for well over a million certificates. etcd has no limit, but it parses the whole
+/// file at every handshake, and we only do when the file has changed.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// The revocation list, or the error that prevented us from reading it at startup.
 pub(crate) type Revocations = Result<Arc<RevokedSerials>, Error>;

@@ -15,6 +15,7 @@ mod service;
 mod tokens;
 
 use std::io::{self, ErrorKind, Read};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
@@ -40,7 +41,10 @@ const ERROR_CHARS_MAX: usize = 600;
 /// The objects under a prefix in a bucket. The methods block, so they must not be called from async code. A missing
 /// object is reported as [`ErrorKind::NotFound`], and a refused request as [`ErrorKind::PermissionDenied`].
 pub struct Bucket {
-    store: service::Store,
+    /// The parts of the URL.
+    url: [String; 3],
+    /// Empty until the credentials and the CA file have been usable. Each request tries them again.
+    store: OnceLock<Box<dyn ObjectStore>>,
     prefix: Path,
     runtime: Runtime,
     token_file: Option<TokenFile>,
@@ -57,7 +61,8 @@ impl Bucket {
         let (store, prefix) = service::open(scheme, path, options)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         Ok(Bucket {
-            store,
+            url: [scheme, path, options].map(str::to_owned),
+            store: store.map_or_else(|_| OnceLock::new(), OnceLock::from),
             prefix,
             token_file: TokenFile::from_env().filter(|_| scheme == "s3"),
             runtime: runtime.map_err(|error| error.to_string())?,
@@ -130,7 +135,13 @@ impl Bucket {
     }
 
     fn store(&self) -> io::Result<&dyn ObjectStore> {
-        (self.store.as_deref()).map_err(|problem| io::Error::other(problem.clone()))
+        if let Some(store) = self.store.get() {
+            return Ok(store.as_ref());
+        }
+        let [scheme, path, options] = &self.url;
+        let opened = service::open(scheme, path, options).and_then(|(store, _)| store);
+        let store = opened.map_err(io::Error::other)?;
+        Ok(self.store.get_or_init(|| store).as_ref())
     }
 
     fn path(&self, path: &str) -> io::Result<Path> {

@@ -156,8 +156,13 @@ mod tests {
     #[test]
     #[cfg(feature = "cloud")]
     fn a_missing_certificate_fails_the_requests_and_not_the_start() {
-        let location = Location::open("s3://bucket?cacert=/no/such/file").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("late.crt");
+        let location = Location::open(&format!("s3://bucket?cacert={}", file.display())).unwrap();
         let error = location.clusters().unwrap_err().to_string();
-        assert!(error.contains("/no/such/file"), "{error}");
+        assert!(error.contains("late.crt"), "{error}");
+        // The next request reads the file again.
+        std::fs::write(&file, "").unwrap();
+        assert_ne!(location.clusters().unwrap_err().to_string(), error);
     }
 }

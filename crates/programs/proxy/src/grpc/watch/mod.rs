@@ -155,6 +155,10 @@ impl Watches {
             Err(status) if matches!(status.code, Code::Unavailable | Code::DeadlineExceeded) => {
                 return Err(status);
             }
+            // A refusal is final, but the client would open a broken stream again. The member is only too busy for our read.
+            Err(status) if status.code == Code::ResourceExhausted => {
+                return Err(Status::with(Code::Unavailable, status.message));
+            }
             Err(status) => {
                 self.refuse(stream, &status.to_string());
                 return Ok(());

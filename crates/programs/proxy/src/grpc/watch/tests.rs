@@ -350,7 +350,7 @@ impl Client {
         client
     }
 
-    async fn add(&mut self, member: &mut FakeMember, start_revision: i64) -> WatchResponse {
+    fn create(&mut self, start_revision: i64) {
         let create = WatchCreateRequest {
             key: "k".into(),
             start_revision,
@@ -358,6 +358,10 @@ impl Client {
         };
         let request_union = Some(RequestUnion::CreateRequest(create));
         self.0.send(&WatchRequest { request_union }).unwrap();
+    }
+
+    async fn add(&mut self, member: &mut FakeMember, start_revision: i64) -> WatchResponse {
+        self.create(start_revision);
         let current = RangeResponse {
             header: header(5),
             ..RangeResponse::default()
@@ -454,6 +458,18 @@ fn watches_go_on_after_the_loss_of_their_member() {
         let (mut watch, _) = watched(&mut member).await;
         send_event(&mut watch, 32);
         assert_eq!(client.event().await, 32);
+    });
+}
+
+#[test]
+fn a_busy_member_does_not_end_a_new_watch_for_good() {
+    run(async {
+        let mut member = FakeMember::start(1000).await;
+        let proxy = TestProxy::start(&member, "").await;
+        let mut client = Client(proxy.open(Method::Watch, &[]).await);
+        client.create(0);
+        (member.call(Method::Range).await).end(Err(REQUEST_TOO_MANY_REQUESTS));
+        assert_eq!(client.next().await.unwrap_err().code, Code::Unavailable);
     });
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::security::Security;
+use crate::security::{Security, scheme};
 
 /// The settings of a client.
 #[derive(Clone, Debug)]
@@ -19,6 +19,17 @@ pub struct Config {
     pub identity: Option<Identity>,
     /// The largest response message, in bytes.
     pub receive_bytes_max: usize,
+}
+
+impl Config {
+    /// Whether logging in at `url`, which a member has advertised, would expose a password or a token that the operator
+    /// has only entrusted to TLS.
+    pub fn would_expose_login(&self, url: &str) -> bool {
+        self.identity.is_some()
+            && scheme(url).0 == "http"
+            && self.endpoints.iter().all(|endpoint| endpoint != url)
+            && self.security.uses_tls(&self.endpoints)
+    }
 }
 
 /// Settings for the HTTP/2 keepalive pings that detect a dead connection.
@@ -49,6 +60,35 @@ impl std::fmt::Debug for Identity {
         match self {
             Identity::User(name, _) => write!(f, "user {name:?}"),
             Identity::Token(_) => f.write_str("token"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_login_for_tls_is_not_sent_to_a_plain_url_that_a_member_advertises() {
+        for (endpoints, url, logs_in) in [
+            ("https://a:1", "https://b:1", true),
+            ("https://a:1", "http://127.0.0.1:1", false),
+            ("https://a:1,http://b:1", "http://b:1", true),
+            ("http://a:1", "http://b:1", true),
+        ] {
+            let config = Config {
+                endpoints: endpoints.split(',').map(str::to_owned).collect(),
+                dial_timeout: Duration::ZERO,
+                keepalive: Keepalive {
+                    time: Duration::ZERO,
+                    timeout: Duration::ZERO,
+                    without_calls: false,
+                },
+                security: Security::default(),
+                identity: Some(Identity::Token("secret".into())),
+                receive_bytes_max: 0,
+            };
+            assert_eq!(!config.would_expose_login(url), logs_in, "{endpoints} {url}");
         }
     }
 }

@@ -41,7 +41,7 @@ pub use dns::names_of;
 pub use error::Error;
 pub use pool::{Lane, Pool};
 pub use revocable::Revocable;
-pub use security::Security;
+pub use security::{Security, prefer_tls};
 pub use stream::Stream;
 
 /// A boxed future. Returning this instead of using `async fn` keeps build times down, because an `async fn` would be

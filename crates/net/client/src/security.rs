@@ -27,30 +27,46 @@ impl Security {
         endpoints: &[String],
         protocol: &str,
     ) -> Result<Option<Arc<ClientSide>>, Error> {
-        let info = &self.info;
-        let requested = !info.is_empty()
-            || !info.trusted_ca_file.is_empty()
-            || !info.server_name.is_empty()
-            || info.insecure_skip_verify
-            || !self.insecure_transport;
-        let first = endpoints.first().map_or("", |endpoint| scheme(endpoint).0);
-        let needed = match first {
-            "https" | "unixs" => true,
-            "http" => false,
-            _ => requested,
-        };
+        let needed = self.uses_tls(endpoints);
         // If any TLS settings were given, we load their files even for a plain-text connection, so that mistakes in
         // them are reported.
-        if !requested && !needed {
+        if !self.is_requested() && !needed {
             return Ok(None);
         }
         let protocols: &[&str] = match protocol {
             "http/1.1" => &[tls::OWN_HTTP1, protocol],
             _ => &[protocol],
         };
-        let side = ClientSide::new(info, protocols).map_err(|error| Error::Settings(error.to_string()))?;
+        let side =
+            ClientSide::new(&self.info, protocols).map_err(|error| Error::Settings(error.to_string()))?;
         Ok(needed.then(|| Arc::new(side)))
     }
+
+    pub(crate) fn uses_tls(&self, endpoints: &[String]) -> bool {
+        match endpoints.first().map_or("", |endpoint| scheme(endpoint).0) {
+            "https" | "unixs" => true,
+            "http" => false,
+            _ => self.is_requested(),
+        }
+    }
+
+    fn is_requested(&self) -> bool {
+        let info = &self.info;
+        !info.is_empty()
+            || !info.trusted_ca_file.is_empty()
+            || !info.server_name.is_empty()
+            || info.insecure_skip_verify
+            || !self.insecure_transport
+    }
+}
+
+/// Leaves out the plain URLs if any URL uses TLS. Members often advertise both kinds, but a client treats all its endpoints
+/// like the first.
+pub fn prefer_tls(mut urls: Vec<String>) -> Vec<String> {
+    if urls.iter().any(|url| scheme(url).0 == "https") {
+        urls.retain(|url| scheme(url).0 == "https");
+    }
+    urls
 }
 
 /// Splits an endpoint into its scheme, which may be empty, and the rest.
@@ -95,6 +111,17 @@ mod tests {
             ("unixs://x", ("unixs", "x")),
         ] {
             assert_eq!(scheme(endpoint), expect, "{endpoint}");
+        }
+    }
+
+    #[test]
+    fn plain_urls_are_only_kept_if_there_are_no_others() {
+        for (urls, expect) in [
+            ("http://a:1,https://a:2,https://b:2", "https://a:2,https://b:2"),
+            ("http://a:1,http://b:1", "http://a:1,http://b:1"),
+        ] {
+            let urls = urls.split(',').map(str::to_owned).collect();
+            assert_eq!(prefer_tls(urls).join(","), expect);
         }
     }
 

@@ -382,14 +382,9 @@ impl Admin {
             .call(url, "Cluster/MemberList", &pb::MemberListRequest { linearizable })
             .await;
         let list: pb::MemberListResponse = list.map_err(|error| self.failure(url, &error))?;
-        // If the operator sends a password or token over TLS, skip the members' plain HTTP URLs, so that we never send
-        // those credentials unencrypted.
-        let is_plain = |url: &String| url.starts_with("http://");
-        let tls = self.config.security.for_endpoints(&self.config.endpoints, "h2");
-        let needs_tls = self.config.identity.is_some() && !matches!(tls, Ok(None));
         let urls = list.members.iter().flat_map(|member| &member.client_ur_ls);
         self.listed_urls = urls
-            .filter(|url| !(needs_tls && is_plain(url)))
+            .filter(|url| !self.config.would_expose_login(url))
             .take(URLS_MAX)
             .cloned()
             .collect();

@@ -42,19 +42,10 @@ impl Options {
         &self.client.endpoints
     }
 
-    /// Whether logging in at `url` would expose a password or a token that the operator has only entrusted to TLS.
-    fn would_expose_login(&self, url: &str) -> bool {
-        let security = &self.client.security;
-        self.client.identity.is_some()
-            && url.starts_with("http://")
-            && self.endpoints().iter().all(|endpoint| endpoint != url)
-            && !matches!(security.for_endpoints(self.endpoints(), "h2"), Ok(None))
-    }
-
     /// The user to log in as at `url`.
     fn identity_at(&self, url: &str) -> Option<&client::Identity> {
         let identity = self.client.identity.as_ref();
-        identity.filter(|_| !self.would_expose_login(url))
+        identity.filter(|_| !self.client.would_expose_login(url))
     }
 
     /// The settings for connecting to these URLs instead of the endpoints.
@@ -62,40 +53,6 @@ impl Options {
         client::Config {
             endpoints,
             ..self.client.clone()
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_login_for_tls_is_not_sent_to_a_plain_url_that_a_member_advertises() {
-        for (endpoints, url, logs_in) in [
-            ("https://a:1", "https://b:1", true),
-            ("https://a:1", "http://127.0.0.1:1", false),
-            ("https://a:1,http://b:1", "http://b:1", true),
-            ("http://a:1", "http://b:1", true),
-        ] {
-            let client = client::Config {
-                endpoints: endpoints.split(',').map(str::to_owned).collect(),
-                dial_timeout: Duration::ZERO,
-                keepalive: client::Keepalive {
-                    time: Duration::ZERO,
-                    timeout: Duration::ZERO,
-                    without_calls: false,
-                },
-                security: client::Security::default(),
-                identity: Some(client::Identity::Token("secret".into())),
-                receive_bytes_max: 0,
-            };
-            let options = Options {
-                client,
-                patience: Duration::ZERO,
-                timeout: Duration::ZERO,
-            };
-            assert_eq!(options.identity_at(url).is_some(), logs_in, "{endpoints} {url}");
         }
     }
 }

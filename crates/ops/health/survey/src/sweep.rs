@@ -115,7 +115,7 @@ impl Sweep {
             // A member tells us more at a URL where we may log in.
             let mut urls = listed.client_urls.clone();
             if urls.iter().any(|url| url.starts_with("https://")) {
-                urls.retain(|url| !options.would_expose_login(url));
+                urls.retain(|url| !options.client.would_expose_login(url));
             }
             for url in &urls {
                 if !self.repeats.contains_key(url) && self.repeats.len() < URLS_MAX {

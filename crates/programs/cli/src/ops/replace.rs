@@ -185,11 +185,8 @@ impl Run<'_> {
 
 /// The settings with which the new member starts.
 fn start_settings(cluster: &Observation, new: &Member) -> String {
-    let join: Vec<&str> = cluster
-        .voters()
-        .flat_map(|voter| &voter.client_urls)
-        .map(String::as_str)
-        .collect();
+    let urls = cluster.voters().flat_map(|voter| voter.client_urls.clone());
+    let join = client::prefer_tls(urls.collect());
     let settings = format!(
         "start the new member now, with an empty data directory and these settings:\n  \
          ETCD_INITIAL_ADVERTISE_PEER_URLS={}\n  ETCD_JOIN={}",

@@ -104,11 +104,8 @@ impl Recovery<'_> {
                 .block_on(pages::leader_commit(members, self.options.timeout));
         }
         // A running member compares the histories by itself, but this one may be damaged, or have been removed.
-        let url = self
-            .seen
-            .urls_with_leader()
-            .next()
-            .filter(|_| self.seen.local.survivor().is_some());
+        let urls = client::prefer_tls(self.seen.urls_with_leader().map(str::to_owned).collect());
+        let url = urls.first().filter(|_| self.seen.local.survivor().is_some());
         self.seen.leader_has_write = url.and_then(|url| match self.seen.local.last_write() {
             Some(write) => {
                 let asked = async { timeout(self.options.timeout, self.has_write(url, write)).await };
@@ -225,9 +222,11 @@ impl Recovery<'_> {
     }
 
     fn connection_to(&self, url: &str) -> client::Config {
+        let given = &self.options.client;
         client::Config {
             endpoints: vec![url.to_owned()],
-            ..self.options.client.clone()
+            identity: given.identity.clone().filter(|_| !given.would_expose_login(url)),
+            ..given.clone()
         }
     }
 

@@ -166,9 +166,8 @@ impl Recovery<'_> {
             }
         }
         let own = self.own_client_urls();
-        // If any URL uses TLS, leave out those that don't.
-        let has_tls = urls.iter().any(|url| url.starts_with("https://"));
-        urls.retain(|url| !own.contains(url) && url.starts_with("https://") == has_tls);
+        let mut urls = client::prefer_tls(urls);
+        urls.retain(|url| !own.contains(url));
         urls.sort_unstable();
         urls.dedup();
         if urls.is_empty() {

@@ -86,6 +86,8 @@ async fn other_endpoints(context: &Context, member: &Installation, patience: Dur
     )
     .await;
     let mut urls = others.unwrap_or_default();
+    let given = context.config(context.endpoints());
+    urls.retain(|url| !given.would_expose_login(url));
     urls.extend(member.config.join.endpoints.clone());
     urls.sort();
     urls.dedup();

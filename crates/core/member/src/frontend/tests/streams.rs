@@ -526,6 +526,44 @@ fn a_slow_watcher_uses_limited_memory_and_delays_no_other() {
     assert_eq!(seen, (2..102).collect::<Vec<_>>());
 }
 
+#[test]
+fn a_damaged_previous_value_only_ends_the_watches_that_need_it() {
+    let mut rig = Rig::new();
+    // The values in between keep the two keys in different pages.
+    for key in ["bad", "a", "b", "c", "d", "e", "f", "good"] {
+        rig.put(key, &key.repeat(3000));
+    }
+    // The newest block of revisions always stays in memory.
+    (0..300).for_each(|_| rig.put("other", "v"));
+    rig.commit();
+    for (token, key, prev_kv) in [(1, "bad", true), (2, "bad", false), (3, "good", true)] {
+        rig.open(token, Method::Watch);
+        let create = WatchCreateRequest {
+            key: key.into(),
+            prev_kv,
+            ..Default::default()
+        };
+        rig.watch(token, create);
+    }
+    rig.apply_unpublished(|txn| {
+        txn.put(b"bad", b"new", LeaseId::NONE);
+        txn.put(b"good", b"new", LeaseId::NONE);
+    });
+    let path = Path::new("/d/db");
+    let file = rig.disk.open(path, disk::Open::Read).unwrap();
+    let mut bytes = vec![0; 1 << 20];
+    file.read_at(&mut bytes, 0).unwrap();
+    let at = bytes.windows(9).position(|part| part == b"badbadbad").unwrap();
+    rig.disk.flip(path, at as u64 + 100, 1).unwrap();
+    rig.disk.set_cold(true);
+    rig.publish();
+    assert_eq!(rig.receive::<WatchResponse>(1).1, Some(Err(error::DAMAGED)));
+    for token in [2, 3] {
+        let events: usize = rig.responses(token).iter().map(|r| r.events.len()).sum();
+        assert_eq!(events, 1, "stream {token}");
+    }
+}
+
 /// etcd issue 17529: if a compaction removes events that a lagging watcher still needs, the watcher must be cancelled
 /// instead of skipping them.
 #[test]

@@ -5,6 +5,7 @@
 //! starts over for watchers that have arrived in the meantime. It proceeds in short *steps*, so that the front thread
 //! can serve other requests in between. A step that needs the disk runs as a job on a pool thread.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use failpoint::failpoint;
@@ -117,9 +118,13 @@ impl HistoryJob {
         let history = view.history(self.from, self.to, JOB_LIMITS, &mut wanted, Wait::Block)?;
         if self.prev_kv {
             // Load the previous values while we are on a pool thread. Each event caches its previous value, so the
-            // front thread won't need the disk to send it.
+            // front thread won't need the disk to send it. A damaged value only concerns the watchers that need it.
             for event in history.events.iter().filter(|event| !event.is_create()) {
-                event.encoded_with_previous(|| view.previous(event, Wait::Block))?;
+                if let Err(error) = event.encoded_with_previous(|| view.previous(event, Wait::Block))
+                    && !error.is_damaged_page()
+                {
+                    return Err(error);
+                }
             }
         }
         Ok(history)
@@ -218,9 +223,26 @@ impl Hub {
         result: Result<History, mvcc::Error>,
     ) -> Step {
         self.catch_up.job = None;
-        match result {
-            Ok(history) => self.deliver(&job.view, job.from, job.began, &history),
-            Err(error) => self.scan_failed(job.from, error),
+        let history = match result {
+            Ok(history) => history,
+            Err(error) => return self.scan_failed(job.from, error),
+        };
+        // The job has loaded every previous value that isn't damaged.
+        let is_damaged = |event: &Event| {
+            job.prev_kv && !event.is_create() && event.encoded_with_previous(|| Err(())).is_err()
+        };
+        let mut streams = BTreeSet::new();
+        for event in history.events.iter().filter(|event| is_damaged(event)) {
+            self.behind.for_each(event.key(), |id| {
+                let watcher = &self.watchers[&id];
+                if watcher.prev_kv && watcher.wants(event.kind) && watcher.next <= event.rev.main {
+                    streams.insert(watcher.stream);
+                }
+            });
+        }
+        match streams.is_empty() {
+            true => self.deliver(&job.view, job.from, job.began, &history),
+            false => Step::Damaged(streams.into_iter().collect()),
         }
     }
 

@@ -99,6 +99,7 @@ impl Recovery<'_> {
         self.show_host_errors();
         self.show_probes();
         self.show_better_survivor();
+        self.show_unchecked_write();
         self.show_target();
         (self.observer)(Event::Text(""));
     }
@@ -150,6 +151,21 @@ impl Recovery<'_> {
             self.show(
                 "Warning",
                 format!("{name} is at revision {revision}, and this member only at {own}. Recover there to keep those writes."),
+            );
+        }
+    }
+
+    /// Warns if the old cluster is running, and we couldn't find out whether it has lost this member's data.
+    pub(super) fn show_unchecked_write(&self) {
+        let seen = &self.seen;
+        if seen.local.survivor().is_some()
+            && seen.urls_with_leader().next().is_some()
+            && seen.leader_has_write.is_none()
+        {
+            self.show(
+                "Warning",
+                "We couldn't check that the running members have this member's last write. If they need a login, \
+                 add --user. Otherwise, read a few keys that you know before you give up the files here.",
             );
         }
     }

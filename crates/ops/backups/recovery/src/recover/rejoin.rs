@@ -46,6 +46,7 @@ impl Recovery<'_> {
         self.check_one_cluster(&urls)?;
         self.check_may_leave(&urls, &responses)
             .inspect_err(|_| self.show_observations())?;
+        self.show_unchecked_write();
         let has_quorum = urls
             .split(',')
             .any(|url| self.runtime.block_on(self.has_quorum(url)));

@@ -778,6 +778,19 @@ fn writes_that_the_cluster_lacks_are_only_given_up_on_request() {
 }
 
 #[test]
+fn the_operator_hears_if_the_running_members_could_not_be_asked_for_the_last_write() {
+    let running = [Peer::Leads(3), Peer::Stopped];
+    for (rig, warnings) in [
+        (Rig::member(&running), 1),
+        (Rig::member(&running).rejoin(), 1),
+        (Rig::survivor(), 0),
+    ] {
+        let told = rig.run();
+        assert_eq!(told.findings.matches("last write").count(), warnings, "{told:?}");
+    }
+}
+
+#[test]
 fn only_members_without_auto_cluster_are_asked_for_a_join_user() {
     for has_list in [false, true] {
         let mut rig = Rig::survivor();

@@ -234,9 +234,9 @@ impl Hub {
         let mut streams = BTreeSet::new();
         for event in history.events.iter().filter(|event| is_damaged(event)) {
             self.behind.for_each(event.key(), |id| {
-                let watcher = &self.watchers[&id];
-                if watcher.prev_kv && watcher.wants(event.kind) && watcher.next <= event.rev.main {
-                    streams.insert(watcher.stream);
+                let behind = &self.watchers[&id];
+                if behind.prev_kv && behind.wants(event.kind) && behind.next <= event.rev.main {
+                    streams.insert(behind.stream);
                 }
             });
         }

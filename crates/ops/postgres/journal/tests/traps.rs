@@ -364,8 +364,14 @@ fn a_silent_primary_does_not_hide_a_promotion() {
             .iter()
             .all(|standby| cluster.log(*standby).contains("pg_walfile_name"))
     });
-    cluster.fail_over(OldPrimary::Running).unwrap();
-    assert!(matches!(member.response().unwrap(), Response::Resumed { .. }));
+    let promoted = cluster.fail_over(OldPrimary::Running).unwrap();
+    let mut response = member.response();
+    // The member may have found the new primary before the other standby did.
+    let is_early = format!(":{}: commits are waiting", cluster.port(promoted));
+    if matches!(&response, Err(error) if error.message.contains(&is_early)) {
+        response = member.resume(LONG);
+    }
+    assert!(matches!(response.unwrap(), Response::Resumed { .. }));
     cluster.kill(0).unwrap();
 }
 

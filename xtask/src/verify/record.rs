@@ -3,8 +3,8 @@
 //! There is one file for each [`Key`], and it gets a line for each attempt. A line is either `failed`, or `passed`
 //! followed by the seconds and the notes, with tabs between them. An attempt that was interrupted leaves no line.
 //!
-//! The check of a release takes longer than one may have a machine for. It therefore also keeps each step's latest
-//! attempt in [`LEDGER`], a file in the repository whose lines begin with the step's name and its key.
+//! `verify --release` takes many hours, so you may have to finish it on another machine. It therefore also keeps each
+//! step's latest attempt in [`LEDGER`], a file in the repository whose lines begin with the step's name and its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -24,7 +24,7 @@ use crate::output;
 /// A step prints a line that begins like this for each part of it that can't run on this machine.
 const SKIPPED: &str = "skipped: ";
 
-/// It is no step's input, or recording a pass would undo it.
+/// We leave this file out of every key. Otherwise, recording a pass would change the key under which it was recorded.
 const LEDGER: &str = "xtask/verified.tsv";
 
 /// The results of all earlier runs.

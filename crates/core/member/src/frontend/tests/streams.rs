@@ -536,14 +536,19 @@ fn a_damaged_previous_value_only_ends_the_watches_that_need_it() {
     // The newest block of revisions always stays in memory.
     (0..300).for_each(|_| rig.put("other", "v"));
     rig.commit();
-    for (token, key, prev_kv) in [(1, "bad", true), (2, "bad", false), (3, "good", true)] {
+    let start_revision = rig.views.load().revision.0 + 1;
+    let watch = |rig: &mut Rig, token, key: &'static str, prev_kv| {
         rig.open(token, Method::Watch);
         let create = WatchCreateRequest {
             key: key.into(),
             prev_kv,
+            start_revision,
             ..Default::default()
         };
         rig.watch(token, create);
+    };
+    for (token, key, prev_kv) in [(1, "bad", true), (2, "bad", false), (3, "good", true)] {
+        watch(&mut rig, token, key, prev_kv);
     }
     rig.apply_unpublished(|txn| {
         txn.put(b"bad", b"new", LeaseId::NONE);
@@ -556,9 +561,14 @@ fn a_damaged_previous_value_only_ends_the_watches_that_need_it() {
     let at = bytes.windows(9).position(|part| part == b"badbadbad").unwrap();
     rig.disk.flip(path, at as u64 + 100, 1).unwrap();
     rig.disk.set_cold(true);
+    rig.hold_jobs = true;
     rig.publish();
+    rig.settle();
+    // This watcher is still behind when the job finds the damage.
+    watch(&mut rig, 4, "bad", false);
+    rig.hold_jobs = false;
     assert_eq!(rig.receive::<WatchResponse>(1).1, Some(Err(error::DAMAGED)));
-    for token in [2, 3] {
+    for token in [2, 3, 4] {
         let events: usize = rig.responses(token).iter().map(|r| r.events.len()).sum();
         assert_eq!(events, 1, "stream {token}");
     }

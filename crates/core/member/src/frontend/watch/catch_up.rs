@@ -108,26 +108,33 @@ pub(in crate::frontend) struct HistoryJob {
     prev_kv: bool,
 }
 
+/// What a [`HistoryJob`] has read.
+pub(in crate::frontend) struct Scanned {
+    history: History,
+    /// The positions of the events whose previous value is on a damaged page.
+    damaged: Vec<usize>,
+}
+
 impl HistoryJob {
     /// Reads the job's events from the store, blocking on the disk if necessary.
-    pub(in crate::frontend) fn run(&self) -> Result<History, mvcc::Error> {
+    pub(in crate::frontend) fn run(&self) -> Result<Scanned, mvcc::Error> {
         let view = &self.view;
         let spans = &self.spans;
         let contains = |spans: &Vec<Span>, key: &[u8]| spans.iter().any(|span| span.contains(key));
         let mut wanted = |key: &[u8]| spans.as_ref().is_none_or(|spans| contains(spans, key));
         let history = view.history(self.from, self.to, JOB_LIMITS, &mut wanted, Wait::Block)?;
-        if self.prev_kv {
-            // Load the previous values while we are on a pool thread. Each event caches its previous value, so the
-            // front thread won't need the disk to send it. A damaged value only concerns the watchers that need it.
-            for event in history.events.iter().filter(|event| !event.is_create()) {
-                if let Err(error) = event.encoded_with_previous(|| view.previous(event, Wait::Block))
-                    && !error.is_damaged_page()
-                {
-                    return Err(error);
-                }
+        // Load the previous values while we are on a pool thread. Each event caches its previous value, so the front
+        // thread won't need the disk to send it.
+        let mut damaged = Vec::new();
+        let events = history.events.iter().enumerate();
+        for (at, event) in events.filter(|(_, event)| self.prev_kv && !event.is_create()) {
+            match event.encoded_with_previous(|| view.previous(event, Wait::Block)) {
+                Ok(_) => {}
+                Err(error) if error.is_damaged_page() => damaged.push(at),
+                Err(error) => return Err(error),
             }
         }
-        Ok(history)
+        Ok(Scanned { history, damaged })
     }
 }
 
@@ -220,19 +227,16 @@ impl Hub {
     pub(in crate::frontend) fn history_done(
         &mut self,
         job: &HistoryJob,
-        result: Result<History, mvcc::Error>,
+        result: Result<Scanned, mvcc::Error>,
     ) -> Step {
         self.catch_up.job = None;
-        let history = match result {
-            Ok(history) => history,
+        let Scanned { history, damaged } = match result {
+            Ok(scanned) => scanned,
             Err(error) => return self.scan_failed(job.from, error),
         };
-        // The job has loaded every previous value that isn't damaged.
-        let is_damaged = |event: &Event| {
-            job.prev_kv && !event.is_create() && event.encoded_with_previous(|| Err(())).is_err()
-        };
+        // A damaged value only concerns the watchers that need it.
         let mut streams = BTreeSet::new();
-        for event in history.events.iter().filter(|event| is_damaged(event)) {
+        for event in damaged.into_iter().map(|at| &history.events[at]) {
             self.behind.for_each(event.key(), |id| {
                 let behind = &self.watchers[&id];
                 if behind.prev_kv && behind.wants(event.kind) && behind.next <= event.rev.main {

@@ -315,10 +315,8 @@ impl Frontend {
         }
         let (voters, _) = count(info, None);
         // A member with a full disk isn't among the healthy ones, but the quorum may still depend on it.
-        if id != self.config.member_id && self.shared.working_since(id).is_none() {
-            return self.connected(info) >= quorum(voters.saturating_sub(1));
-        }
-        self.connected(info) > 1 + voters.saturating_sub(1) / 2
+        let is_counted = id == self.config.member_id || self.shared.working_since(id).is_some();
+        self.connected(info) >= quorum(voters.saturating_sub(1)) + usize::from(is_counted)
     }
 
     pub(super) fn member_update(&mut self, token: Token, raw: Bytes, context: &Context) -> Answer {

@@ -978,6 +978,19 @@ fn a_stopped_member_refuses_pending_and_new_requests() {
 }
 
 #[test]
+fn a_full_disk_is_forgotten_when_its_member_disconnects() {
+    let (shared, id) = (Rig::new().shared, MemberId(2));
+    let connect = || shared.set_active([(id, Instant::default())].into());
+    connect();
+    shared.set_disk_full(id, true);
+    connect();
+    assert!(shared.working_since(id).is_none());
+    shared.set_active([].into());
+    connect();
+    assert!(shared.working_since(id).is_some());
+}
+
+#[test]
 fn a_member_with_a_full_disk_counts_as_down_for_membership_changes() {
     let (healthy, full) = (MemberId(2), MemberId(3));
     // Each row has whether the healthy member is up, whether that disk is full, the member to remove (or else one is

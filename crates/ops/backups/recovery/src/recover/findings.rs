@@ -168,6 +168,17 @@ impl Recovery<'_> {
                  add --user. Otherwise, read a few keys that you know before you give up the files here.",
             );
         }
+        if self.sources.file.is_some()
+            && seen.cluster_id.is_none()
+            && seen.purpose.is_none()
+            && !seen.lacks_purpose()
+        {
+            self.show(
+                "Warning",
+                "A snapshot file has no cluster ID, so we have derived it from the file's members. If members were \
+                 ever added or removed, give the real ID as --cluster-id, or old members that return will accept writes.",
+            );
+        }
     }
 
     fn show_target(&self) {

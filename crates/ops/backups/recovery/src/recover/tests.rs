@@ -759,6 +759,21 @@ fn a_snapshot_that_is_replaced_at_the_prompt_is_not_restored() {
 }
 
 #[test]
+fn a_plan_says_when_it_has_only_derived_the_cluster_id() {
+    for (rig, id, warns) in [
+        (Rig::empty(&[Peer::Stopped; 2]), None, true),
+        (Rig::empty(&[Peer::Stopped; 2]), Some("ab"), false),
+        (Rig::survivor(), None, false),
+    ] {
+        let mut rig = rig.snapshot();
+        rig.options.purpose = None;
+        rig.options.backup_cluster = id.map(str::to_owned);
+        let told = rig.run();
+        assert_eq!(told.findings.contains("has no cluster ID"), warns, "{told:?}");
+    }
+}
+
+#[test]
 fn a_directory_with_an_interrupted_restore_counts_as_empty() {
     let rig = Rig::empty(&[Peer::Stopped; 2])
         .snapshot()

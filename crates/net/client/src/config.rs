@@ -30,6 +30,18 @@ impl Config {
             && self.endpoints.iter().all(|endpoint| endpoint != url)
             && self.security.uses_tls(&self.endpoints)
     }
+
+    /// The settings for connecting to URLs that members have advertised. They have no identity if one of those URLs
+    /// [would expose it](Config::would_expose_login).
+    #[must_use]
+    pub fn for_advertised(&self, urls: Vec<String>) -> Config {
+        let is_exposed = urls.iter().any(|url| self.would_expose_login(url));
+        Config {
+            endpoints: urls,
+            identity: self.identity.clone().filter(|_| !is_exposed),
+            ..self.clone()
+        }
+    }
 }
 
 /// Settings for the HTTP/2 keepalive pings that detect a dead connection.
@@ -88,7 +100,8 @@ mod tests {
                 identity: Some(Identity::Token("secret".into())),
                 receive_bytes_max: 0,
             };
-            assert_eq!(!config.would_expose_login(url), logs_in, "{endpoints} {url}");
+            let identity = config.for_advertised(vec![url.to_owned()]).identity;
+            assert_eq!(identity.is_some(), logs_in, "{endpoints} {url}");
         }
     }
 }

@@ -52,6 +52,7 @@ mod nesting;
 mod observe;
 mod peer_tls;
 mod permissions;
+mod plain_urls;
 mod previous_release;
 mod recovery;
 mod reference;

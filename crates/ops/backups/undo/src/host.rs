@@ -24,6 +24,9 @@ pub trait Host {
     /// Connects to one endpoint, and logs in.
     fn connect(&self, endpoint: &str) -> Result<Connection<'_>, HostError>;
 
+    /// Leaves out those of a member's advertised URLs at which a login would expose the user's password.
+    fn safe_for_login(&self, urls: Vec<String>) -> Vec<String>;
+
     /// Asks a member about the times of its revisions. Returns `None` if it doesn't answer.
     ///
     /// `name` is the question: `at` for the revision at the time `number`, or `revisions` for the time of the revision

@@ -59,17 +59,18 @@ impl Reader<'_> {
         highest.or_else(|| self.other_members()?.iter().find_map(answer_of))
     }
 
-    /// The client URLs of the cluster's other members, as far as they are as secure as our endpoint.
+    /// One client URL for each other member at which we may log in.
     fn other_members(&self) -> Option<Vec<String>> {
         let member = self.connect().ok()?;
         let request = pb::MemberListRequest::default();
         let list: pb::MemberListResponse = member.call("Cluster/MemberList", &request).ok()?;
-        let needs_tls = self.options.endpoint.starts_with("https:");
         let urls = list
             .members
             .into_iter()
-            .filter_map(|member| member.client_ur_ls.into_iter().next())
-            .filter(|url| url.starts_with("https:") || !needs_tls)
+            .filter_map(|member| {
+                let urls = client::prefer_tls(member.client_ur_ls);
+                self.host.safe_for_login(urls).into_iter().next()
+            })
             .filter(|url| !self.options.endpoints.contains(url));
         Some(urls.collect())
     }

@@ -50,9 +50,6 @@ impl Options {
 
     /// The settings for connecting to these URLs instead of the endpoints.
     fn config(&self, endpoints: Vec<String>) -> client::Config {
-        client::Config {
-            endpoints,
-            ..self.client.clone()
-        }
+        self.client.for_advertised(endpoints)
     }
 }

@@ -274,6 +274,13 @@ impl Context {
         }
     }
 
+    /// Those of the members' advertised `urls` at which we may log in (see [`Config::would_expose_login`]).
+    pub(crate) fn safe_for_login(&self, mut urls: Vec<String>) -> Vec<String> {
+        let given = self.config(self.endpoints());
+        urls.retain(|url| !given.would_expose_login(url));
+        urls
+    }
+
     pub(crate) fn endpoints(&self) -> Vec<String> {
         self.endpoints.clone()
     }

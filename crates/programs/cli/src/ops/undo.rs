@@ -199,6 +199,10 @@ impl undo::Host for Host<'_> {
         Ok(plan::connection(self.context, self.runtime, client))
     }
 
+    fn safe_for_login(&self, urls: Vec<String>) -> Vec<String> {
+        self.context.safe_for_login(urls)
+    }
+
     fn ask_times(&self, endpoint: &str, name: &str, number: i64) -> Option<serde_json::Value> {
         let metadata = [(name, &*number.to_string())];
         (self.runtime).block_on(

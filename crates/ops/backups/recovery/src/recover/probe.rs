@@ -222,12 +222,13 @@ impl Recovery<'_> {
     }
 
     fn connection_to(&self, url: &str) -> client::Config {
-        let given = &self.options.client;
-        client::Config {
-            endpoints: vec![url.to_owned()],
-            identity: given.identity.clone().filter(|_| !given.would_expose_login(url)),
-            ..given.clone()
+        let mut given = self.options.client.clone();
+        // Unless the operator has named the endpoints, a password is meant for TLS if any member offers that.
+        if given.endpoints.is_empty() {
+            let urls = self.seen.members.iter().flat_map(|member| &member.client_urls);
+            given.endpoints = urls.filter(|url| url.starts_with("https://")).cloned().collect();
         }
+        given.for_advertised(vec![url.to_owned()])
     }
 
     /// Builds a command line, such as for `doctor`, that reaches these client URLs with our certificates.

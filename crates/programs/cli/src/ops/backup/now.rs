@@ -171,7 +171,8 @@ impl<'a> Remote<'a> {
             if member.id == header.member_id {
                 urls.reverse();
             }
-            voters.push(Voter::new(MemberId(member.id), &member.name, &urls.concat()));
+            let urls = context.safe_for_login(urls.concat());
+            voters.push(Voter::new(MemberId(member.id), &member.name, &urls));
         }
         voters.sort_by_key(|voter| voter.id == MemberId(status.leader));
         let source = voters

@@ -85,9 +85,7 @@ async fn other_endpoints(context: &Context, member: &Installation, patience: Dur
         installed::other_endpoints(context, &member.config, patience / 16),
     )
     .await;
-    let mut urls = others.unwrap_or_default();
-    let given = context.config(context.endpoints());
-    urls.retain(|url| !given.would_expose_login(url));
+    let mut urls = context.safe_for_login(others.unwrap_or_default());
     urls.extend(member.config.join.endpoints.clone());
     urls.sort();
     urls.dedup();

@@ -243,7 +243,8 @@ async fn ask_pages(context: &Context, member: &Member) -> Option<(String, bool)>
 /// the ranges that Kubernetes doesn't use, so this is quick on a large Kubernetes store.
 async fn is_kubernetes_only(context: &Context, cluster: &Cluster) -> Option<bool> {
     let urls = cluster.voters().flat_map(|member| member.reached_at.clone());
-    let client = context.connect_to(urls.collect()).await.ok()?;
+    let urls = context.safe_for_login(urls.collect());
+    let client = context.connect_to(urls).await.ok()?;
     let ranges: [(&'static str, &'static str, bool); 4] = [
         ("/registry/namespaces/", "/registry/namespaces0", true),
         ("\0", "/registry/", false),

@@ -73,6 +73,8 @@ pub(crate) struct Guard {
     /// Whether, at startup, the member's store was freshly restored from a snapshot and had not yet been changed by any
     /// leader.
     started_restored: bool,
+    /// The earliest time at which we log again that this makes us deny a vote.
+    explain_at: Instant,
     /// Whether our log has grown since this process started.
     has_appended: bool,
     trials: BTreeMap<MemberId, Trial>,
@@ -186,6 +188,7 @@ impl Guard {
         Guard {
             witness: in_memory.find(can_witness),
             started_restored,
+            explain_at: Instant::default(),
             has_appended: false,
             trials: BTreeMap::new(),
             ahead: BTreeMap::new(),
@@ -296,7 +299,12 @@ impl Guard {
                     matches!(trial.standing, Standing::Shunned(_))
                         && now < trial.heard + SHUNNED_TIMEOUTS * self.election_timeout
                 });
-                is_shunned || (self.is_restored(raft) && raft_extensions::is_never_restored(message))
+                let has_other_origin = self.is_restored(raft) && raft_extensions::is_never_restored(message);
+                if has_other_origin && now >= self.explain_at {
+                    self.explain_at = now + SHUNNED_TIMEOUTS * self.election_timeout;
+                    explain_denied_vote(message.from, router);
+                }
+                is_shunned || has_other_origin
             }
             _ => false,
         };
@@ -564,6 +572,19 @@ fn shun(trial: &mut Trial, leader: MemberId, evidence: Evidence, router: &dyn Ro
         LogLine::new(Level::Error, "refusing to follow a leader with another history")
             .with_id("remote-peer-id", leader)
             .with("reason", evidence.describe()),
+    );
+}
+
+/// If the candidate needs our vote, this is the operator's only clue to why the cluster has no leader.
+fn explain_denied_vote(candidate: MemberId, router: &dyn Router) {
+    router.log(
+        LogLine::new(Level::Error, "refusing to vote for a member with another history")
+            .with_id("remote-peer-id", candidate)
+            .with(
+                "reason",
+                "this member was restored from a snapshot, and that one was not. If the cluster has lost its quorum, \
+                 follow docs/runbooks/quorum-loss.md on the member with the best data",
+            ),
     );
 }
 

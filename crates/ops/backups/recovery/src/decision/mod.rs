@@ -295,6 +295,11 @@ impl Situation {
             || self.urls_with_leader().next().is_some()
     }
 
+    /// Whether a response comes from the member to which the local files belong.
+    pub(crate) fn is_own_member(&self, response: &Response) -> bool {
+        matches!(response, Response::Member { member_id: id @ Some(_), .. } if *id == self.local.member_id)
+    }
+
     /// Whether a response certainly comes from the old cluster.
     pub fn is_old_member(&self, response: &Response) -> bool {
         let Response::Member {

@@ -145,7 +145,7 @@ impl Recovery<'_> {
 
     /// The revision of this member, whether it is running or not.
     pub(super) fn own_revision(&self) -> Option<Revision> {
-        let is_own = |found: &&Response| matches!(found, Response::Member { member_id, .. } if member_id.is_some() && *member_id == self.seen.local.member_id);
+        let is_own = |found: &&Response| self.seen.is_own_member(found);
         let responses = self.seen.probes.iter().map(|probe| &probe.response);
         self.local_revision()
             .or(responses.filter(is_own).filter_map(Response::revision).max())

@@ -83,8 +83,10 @@ impl Recovery<'_> {
             .split(',')
             .zip(responses)
             .any(|(url, response)| response.has_leader() && !self.is_in_old_cluster(url, response));
+        // Our files aren't in use, so if their member responds, they are only a copy.
+        let is_copy = responses.iter().any(|response| self.seen.is_own_member(response));
         // The old cluster would lose a vote, unless it has been replaced and serves nobody anyway.
-        if joins_another && self.seen.old_cluster_has_leader() && !self.is_replaced() {
+        if joins_another && !is_copy && self.seen.old_cluster_has_leader() && !self.is_replaced() {
             return Err(Refusal::HasLeader);
         }
         Ok(())

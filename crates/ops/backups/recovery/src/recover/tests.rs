@@ -784,6 +784,18 @@ fn a_directory_with_an_interrupted_restore_counts_as_empty() {
 }
 
 #[test]
+fn only_a_copy_of_a_running_members_files_may_leave_for_unknown_members() {
+    // Our files belong to member 1, and don't list member 9.
+    for (running, may_leave) in [(1, true), (2, false)] {
+        let urls = [running, 9].map(|id| Peer::Leads(3).serve(0, id));
+        let mut rig = Rig::survivor().rejoin().confirmed();
+        rig.flags.push(format!("--join={}", urls.join(",")));
+        let told = rig.run();
+        assert_eq!(told.result.is_ok(), may_leave, "{told:?}");
+    }
+}
+
+#[test]
 fn writes_that_the_cluster_lacks_are_only_given_up_on_request() {
     let mut rig = Rig::member(&[Peer::Leads(2), Peer::Stopped]).rejoin().confirmed();
     let told = rig.run();

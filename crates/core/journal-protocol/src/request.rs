@@ -248,8 +248,9 @@ impl Halt {
     /// Says what has happened and what to do about it. The log, `doctor` and `journal status` all show this text.
     pub fn explain(&self, members: &[MemberRow]) -> String {
         let Halt::LostRows { member, journal } = self else {
-            return "the journal was sealed by `mainstay journal snapshot --seal`, so its data now lives in that file. To \
-                    use this journal again, run `mainstay journal import --replace FILE` with the exported file"
+            return "the journal was sealed, by a snapshot with --seal or by an import that hasn't finished. Unless its data has \
+                    moved to another cluster, you can use it again as it is: run `mainstay journal snapshot sealed.db`, and \
+                    then `mainstay journal import --replace sealed.db`"
                 .to_owned();
         };
         let best = Halt::member_with_most_data(members).map(|member| &member.profile);

@@ -28,7 +28,14 @@ pub(super) const SPLIT: Check = Check {
 };
 
 fn fenced_members(cluster: &Cluster) -> Option<Finding> {
-    let members = Vec::from_iter(cluster.members.iter().filter(|member| member.is_fenced()));
+    // A member reads its metrics and its reason at different moments, so they can disagree just after a change.
+    let has_reason = |member: &Member| member.host.as_ref().is_some_and(|host| host.fenced_for.is_some());
+    let members = Vec::from_iter(
+        cluster
+            .members
+            .iter()
+            .filter(|member| member.is_fenced() || has_reason(member)),
+    );
     let summary = format!(
         "{} {} writes, because another cluster may have taken over.",
         names(members.iter().copied()),

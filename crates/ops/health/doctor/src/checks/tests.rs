@@ -1135,6 +1135,7 @@ fn each_problem_is_found() {
             .find(is_meant)
             .unwrap_or_else(|| panic!("{name}: {found:#?}"));
         assert_eq!(finding.severity, *severity, "{name}");
+        assert!(!finding.summary.starts_with(' '), "{name} names nobody");
         assert!(
             ["unchecked", "endpoints", "unprotected"].contains(name)
                 || finding.steps.iter().any(|step| !step.command.is_empty()),

@@ -5,8 +5,8 @@ use std::fmt::Write;
 use crate::observer::{MEASURES, Measures};
 
 /// After how many runs of each program we compare them. Timing is noisy, so a difference only counts as a fault if the
-/// medians show it every time.
-pub const RUNS: [usize; 3] = [1, 3, 5];
+/// [averages] show it every time.
+pub const RUNS: [usize; 5] = [1, 3, 5, 10, 15];
 
 /// What the clients saw in each run and round.
 #[derive(Default)]
@@ -19,7 +19,7 @@ impl Comparison {
     /// Returns the name of a measure in which we are worse than etcd, and the round in which we are.
     pub fn regression(&self) -> Option<(&'static str, usize)> {
         (0..self.ours[0].len()).find_map(|round| {
-            let (ours, etcd) = (medians(&self.ours, round), medians(&self.etcd, round));
+            let (ours, etcd) = (averages(&self.ours, round), averages(&self.etcd, round));
             let mut measures = MEASURES.into_iter().zip(ours.into_iter().zip(etcd));
             measures.find_map(|((name, slack, percent), (ours, etcd))| {
                 (ours > etcd + slack + etcd * percent / 100).then_some((name, round))
@@ -27,10 +27,10 @@ impl Comparison {
         })
     }
 
-    /// A table of the medians, with a line for each of the story's `rounds`.
+    /// A table of the averages, with a line for each of the story's `rounds`.
     pub fn table(&self, rounds: &[String]) -> String {
         let mut text = format!(
-            "\n    etcd / Mainstay, median of {}:\n    {:^13} {:^13} {:^13} {:^13}",
+            "\n    etcd / Mainstay, average of {}:\n    {:^13} {:^13} {:^13} {:^13}",
             self.ours.len(),
             "failed",
             "pause (ms)",
@@ -39,9 +39,9 @@ impl Comparison {
         );
         for (round, steps) in rounds.iter().enumerate() {
             text.push_str("\n   ");
-            for (etcd, ours) in medians(&self.etcd, round)
+            for (etcd, ours) in averages(&self.etcd, round)
                 .into_iter()
-                .zip(medians(&self.ours, round))
+                .zip(averages(&self.ours, round))
             {
                 let _ = write!(text, " {etcd:>5} / {ours:<5}");
             }
@@ -51,10 +51,38 @@ impl Comparison {
     }
 }
 
-fn medians(runs: &[Vec<Measures>], round: usize) -> Measures {
+/// The means without the best and the worst run. A median wouldn't settle if a fault causes an election in about half of the
+/// runs, and a plain mean would never recover from one stall of the machine.
+fn averages(runs: &[Vec<Measures>], round: usize) -> Measures {
     std::array::from_fn(|measure| {
         let mut values = Vec::from_iter(runs.iter().map(|run| run[round][measure]));
         values.sort_unstable();
-        values[values.len() / 2]
+        let kept = match &values[..] {
+            [_, middle @ .., _] if !middle.is_empty() => middle,
+            all => all,
+        };
+        kept.iter().sum::<u64>() / kept.len() as u64
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_regression_has_to_show_in_the_average() {
+        let runs = |failed: &[u64]| failed.iter().map(|failed| vec![[*failed, 0, 0, 1]]).collect();
+        for (ours, etcd, is_worse) in [
+            (&[3][..], &[0][..], true),
+            (&[900, 0, 0], &[0, 0, 0], false),
+            (&[20, 20, 0, 0, 0], &[0, 0, 0, 0, 0], true),
+            (&[10, 10, 10, 0, 0], &[20, 20, 0, 0, 0], false),
+        ] {
+            let comparison = Comparison {
+                ours: runs(ours),
+                etcd: runs(etcd),
+            };
+            assert_eq!(comparison.regression().is_some(), is_worse, "{ours:?}");
+        }
+    }
 }

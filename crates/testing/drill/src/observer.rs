@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle, sleep};
@@ -110,19 +111,30 @@ impl Observer {
                     .iter()
                     .filter(|it| span.contains(&it.sent) && it.revision.is_none()),
             );
-            let mut times = Vec::from_iter(acked.iter().map(|it| it.ended).filter(|at| span.contains(at)));
-            times.extend(round);
-            times.sort_unstable();
-            let pause = times.windows(2).map(|pair| pair[1] - pair[0]).max();
+            let pause = longest_pause(acked.iter().map(|it| it.sent..it.ended), &span);
             [
                 failed.len() as u64,
-                pause.unwrap_or_default().as_millis() as u64,
+                pause.as_millis() as u64,
                 failed.iter().filter(is_late).count() as u64,
                 oldest.unwrap_or_default(),
             ]
         };
         self.rounds.windows(2).map(measure).collect()
     }
+}
+
+/// The longest time within `round` that passed before any *new* write succeeded. Each of `writes` lasts from a request to
+/// its acknowledgement. The gaps between acknowledgements wouldn't do, because a member with a backlog goes on
+/// acknowledging old writes while its cluster has no leader.
+fn longest_pause(writes: impl Iterator<Item = Range<Instant>>, round: &Range<Instant>) -> Duration {
+    let mut writes = Vec::from_iter(writes.filter(|write| round.contains(&write.start)));
+    writes.sort_by_key(|write| write.start);
+    let (mut longest, mut next_success) = (Duration::ZERO, round.end);
+    for write in writes.iter().rev() {
+        longest = longest.max(next_success - write.start);
+        next_success = next_success.min(write.end);
+    }
+    longest.max(next_success - round.start)
 }
 
 /// Every fourth request is a linearizable read. Returns `None` if no member is listening, because a real client would
@@ -184,4 +196,30 @@ fn oldest_revision(address: &str) -> u64 {
         }
     }
     readable
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_only_ends_when_a_new_write_succeeds() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (writes, expected) in [
+            (vec![], 10),
+            (vec![(1, 1), (8, 8)], 7),
+            // The backlog doesn't shorten the pause.
+            (vec![(1, 3), (1, 5), (8, 8)], 7),
+            // Nor does one slow write make a pause.
+            (vec![(1, 9), (3, 3), (6, 6), (9, 9)], 3),
+        ] {
+            let spans = writes.iter().map(|(sent, ended)| at(*sent)..at(*ended));
+            assert_eq!(
+                longest_pause(spans, &(at(0)..at(10))).as_secs(),
+                expected,
+                "{writes:?}"
+            );
+        }
+    }
 }

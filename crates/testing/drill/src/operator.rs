@@ -187,6 +187,7 @@ pub fn paste(world: &mut World, at: usize, line: &str) -> (bool, String) {
         (world.is_replaced, world.replacements.may_be_reversed) = (true, true);
     }
     world.is_untouched &= !(is_done && line.contains("journal import"));
+    world.has_unfinished_import |= !is_done && output.contains("Sealing the old journal");
     // Our advice may give up a member that is in trouble, but never a healthy voter.
     if line.contains("member remove") || line.contains("member replace") {
         let troubled = Vec::from_iter(world.all().filter(|at| !is_healthy(world, *at)));

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::checks::{passed_members, refusing};
+use crate::client::{encode, number, post};
 use crate::operator::{self, SNAPSHOT, commands_in, complaints, paste};
 use crate::world::{World, count};
 
@@ -85,6 +86,16 @@ fn undo_mistakes(world: &mut World) -> Vec<usize> {
     members
 }
 
+/// Writes a key, and returns the revision that each member has given that write.
+fn revisions_of_one_write<'a>(addresses: impl Iterator<Item = &'a String> + Clone) -> Vec<Option<u64>> {
+    let key = json!({"key": encode("compared")});
+    let _ = addresses
+        .clone()
+        .any(|address| post(address, "kv/put", &key).is_ok());
+    let read = |address: &String| number(&post(address, "kv/range", &key).ok()?["kvs"][0]["mod_revision"]);
+    addresses.map(read).collect()
+}
+
 impl Operator<'_> {
     fn waits_for_health(&mut self) -> bool {
         (0..PATIENCE).any(|_| {
@@ -147,6 +158,8 @@ impl Operator<'_> {
                 };
                 if words.contains("on every machine, starting with") {
                     first = STOP_ALL;
+                } else if words.contains("docs/runbooks/corruption.md") {
+                    advice.extend(self.replace_minority());
                 } else if command.starts_with("systemctl status") {
                     advice.extend(self.read_log(place));
                 } else if words.starts_with("if you no longer need it")
@@ -165,6 +178,23 @@ impl Operator<'_> {
             }
         }
         advice
+    }
+
+    /// Follows the runbook for members with different data: those that disagree with most others have to join again.
+    fn replace_minority(&self) -> Vec<Advice> {
+        let machine = |at: usize| &self.world.machines[at];
+        let revisions = revisions_of_one_write(self.members.iter().map(|at| &machine(*at).address));
+        let answers = self.members.iter().zip(&revisions).filter(|(_, it)| it.is_some());
+        let (right, wrong): (Vec<_>, Vec<_>) = answers.partition(|(_, own)| {
+            revisions.iter().filter(|other| other == own).count() > revisions.len() / 2
+        });
+        let rejoin = |at: usize| {
+            Some((
+                at,
+                format!("mainstay rejoin {}", machine(*right.first()?.0).endpoint()),
+            ))
+        };
+        wrong.into_iter().filter_map(|(at, _)| rejoin(*at)).collect()
     }
 
     fn read_log(&self, at: usize) -> Vec<Advice> {

@@ -119,6 +119,16 @@ pub fn take(world: &mut World, step: &Step) {
         "end-faults" => end_faults(world),
         verb => chosen.into_iter().for_each(|at| act(world, verb, at)),
     }
+    if world.has_unfinished_import
+        && world.database_fault.is_none()
+        && let Some(at) = world
+            .members()
+            .into_iter()
+            .find(|at| !world.machines[*at].is_cut())
+    {
+        world.has_unfinished_import = false;
+        operator::follow(world, at, "$ mainstay journal status");
+    }
     world.wait(1);
 }
 

@@ -31,6 +31,8 @@ pub struct World {
     pub names: BTreeMap<String, usize>,
     pub postgres: Option<local_postgres::Cluster>,
     pub database_fault: Option<crate::database::Fault>,
+    /// Whether an import has failed after sealing the journal. The operator comes back to it once the database works.
+    pub has_unfinished_import: bool,
     pub client: Arc<Client>,
     /// The writes whose last copy the drill has destroyed, and how.
     pub losses: BTreeMap<u64, Excuse>,
@@ -93,6 +95,7 @@ impl World {
             names: names.into_iter().zip(0..).collect(),
             postgres,
             database_fault: None,
+            has_unfinished_import: false,
             client: Arc::default(),
             losses: BTreeMap::new(),
             empty_starts: Vec::new(),

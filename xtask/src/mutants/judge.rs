@@ -25,27 +25,26 @@ const TIMED_OUT: i32 = 124;
 pub struct Judges(BTreeMap<String, (PathBuf, PathBuf)>);
 
 impl Judges {
-    /// Builds all judges with one call of cargo, so that they share their dependencies.
+    /// Builds the judges. The simulator gets an optimized build of its own, because it has to run thousands of seeds.
     pub fn build(tree: &Path, judges: &BTreeSet<&str>) -> Result<Judges, String> {
-        let mut cargo = Command::new("cargo");
-        cargo.args([
-            "build",
-            "--profile=test",
-            "--tests",
-            "--message-format=json-render-diagnostics",
-        ]);
-        let mut args = BTreeSet::new();
-        for judge in judges {
-            let (package, _) = judge.split_once('/').unwrap_or_default();
-            args.insert(format!("--package={package}"));
-            if *judge == SIMULATION {
-                args.insert("--bin=sim".to_owned());
-            }
+        let mut built = Judges(BTreeMap::new());
+        let tests = judges.iter().filter(|judge| **judge != SIMULATION);
+        let packages = BTreeSet::from_iter(tests.filter_map(|judge| Some(judge.split_once('/')?.0)));
+        if !packages.is_empty() {
+            let packages = packages.into_iter().flat_map(|package| ["--package", package]);
+            built.add(tree, packages.chain(["--profile=test", "--tests"]))?;
         }
-        cargo
+        if judges.contains(SIMULATION) {
+            built.add(tree, ["--profile=checked", "--package=sim", "--bin=sim"])?;
+        }
+        Ok(built)
+    }
+
+    fn add<'a>(&mut self, tree: &Path, args: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
+        let output = Command::new("cargo")
+            .args(["build", "--message-format=json-render-diagnostics"])
             .args(args)
-            .env("CARGO_TARGET_DIR", target().join("mutants/build"));
-        let output = cargo
+            .env("CARGO_TARGET_DIR", target().join("mutants/build"))
             .current_dir(tree)
             .stderr(Stdio::inherit())
             .output()
@@ -53,12 +52,9 @@ impl Judges {
         if !output.status.success() {
             return Err("the mutants do not build".to_owned());
         }
-        Ok(Judges(
-            String::from_utf8_lossy(&output.stdout)
-                .lines()
-                .filter_map(artifact)
-                .collect(),
-        ))
+        let messages = String::from_utf8_lossy(&output.stdout);
+        self.0.extend(messages.lines().filter_map(artifact));
+        Ok(())
     }
 
     /// Runs the tests (or the simulator) named by `judge`, with `mutant` switched on if one is given. Returns the first

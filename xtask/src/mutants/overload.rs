@@ -15,7 +15,7 @@ pub const MUTANTS: &[Mutant] = &[
         "crates/core/member/src/frontend/watch/backlog.rs",
         "if !backlog.waiting.is_empty() {",
         "if false {",
-        "member/lib watch_model",
+        "member/lib backlog::",
     ),
     mutant(
         "let stalled watch streams stop their connection",

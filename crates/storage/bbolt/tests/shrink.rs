@@ -81,15 +81,41 @@ fn no_deleted_value_stays_in_the_file() {
             db.commit(&batch).unwrap();
         }
     }
-    let mut shrink = Shrink::new(&db);
+    let count = shrink_and_search(&db, &disk);
+    assert_eq!((count(b"secret"), count(b"public")), (0, 200 * 100));
+}
+
+/// The large value at the end of the file doesn't fit into the hole, so the hole is neither filled nor cut off.
+#[test]
+fn a_deleted_value_is_erased_from_pages_that_stay_free() {
+    let disk = MemDisk::new();
+    let db = open(&disk);
+    for (name, copies) in [("secret", 20_000), ("public", 40_000)] {
+        let mut batch = Batch::new();
+        batch.create_bucket(name.as_bytes());
+        batch.put(
+            name.as_bytes(),
+            "key".into(),
+            name.to_uppercase().repeat(copies).into(),
+        );
+        db.commit(&batch).unwrap();
+    }
+    let mut batch = Batch::new();
+    batch.delete(b"secret", "key".into());
+    db.commit(&batch).unwrap();
+    assert_eq!(shrink_and_search(&db, &disk)(b"SECRET"), 0);
+}
+
+/// Defragments the file, and returns a function that counts how often a text occurs in it.
+fn shrink_and_search(db: &Db, disk: &MemDisk) -> impl Fn(&[u8]) -> usize {
+    let mut shrink = Shrink::new(db);
     while !shrink.is_done() {
         shrink.step(8).unwrap();
     }
-    let file = disk::Disk::open(&disk, "/db".as_ref(), disk::Open::Read).unwrap();
+    let file = disk::Disk::open(disk, "/db".as_ref(), disk::Open::Read).unwrap();
     let mut bytes = vec![0; file.len().unwrap() as usize];
     file.read_at(&mut bytes, 0).unwrap();
-    let count = |text: &[u8]| bytes.windows(text.len()).filter(|window| *window == text).count();
-    assert_eq!((count(b"secret"), count(b"public")), (0, 200 * 100));
+    move |text| bytes.windows(text.len()).filter(|window| *window == text).count()
 }
 
 /// A file in which two of every three values of 1.1 kB have been deleted.

@@ -339,6 +339,8 @@ impl World {
             8 => self.lose_disk(at),
             _ if self.kind == Kind::Mistakes => self.make_mistake(at),
             _ if self.kind == Kind::Disaster => {
+                // Whatever has destroyed all disks may well have taken the target down too.
+                self.target_is_down |= self.rng.bool();
                 (0..MACHINES).for_each(|at| self.within(2_000, Event::LoseDisk(at)))
             }
             _ if self.cluster().leader.is_some() && !self.has_swapped => self.edit_list(),

@@ -323,6 +323,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_waiting_stream_resumes_without_a_tick_once_its_connection_has_room() {
+        let mut backlogs = Backlogs::new();
+        let budget = Budget::default();
+        let [mut full, mut waiting] = [(); 2].map(|()| backlogs.open(&budget));
+        backlogs.count(&mut full, CONNECTION_BYTES);
+        backlogs.wait(&mut waiting, Token(1));
+        assert_eq!(backlogs.take_next(), None);
+        backlogs.count(&mut full, 0);
+        assert_eq!(backlogs.take_next(), Some(Token(1)));
+    }
+
+    #[test]
     fn a_long_queue_serves_unfinished_turns_and_new_streams_first_but_starves_nobody() {
         let mut backlogs = Backlogs::new();
         let budget = Budget::default();

@@ -662,7 +662,10 @@ impl World {
                 return self.act(at, Action::Wait);
             }
             Action::CheckBackups
-                if !(self.restores && self.has_backup && self.list.keys().next() == Some(&name_of(at))) =>
+                if self.target_is_down
+                    || !(self.restores
+                        && self.has_backup
+                        && self.list.keys().next() == Some(&name_of(at))) =>
             {
                 let action = newcomer.handle_backups(match (self.target_is_down, self.has_backup) {
                     (true, _) => Backups::Unknown("timeout".to_owned()),

@@ -177,11 +177,11 @@ fn an_import_fails_if_the_source_is_written_to_but_not_if_a_lease_ends() {
 }
 
 /// Runs the commands that `journal status` suggests for a halted journal, exactly as printed.
-fn follow_advice(database: &Database, skipped: usize) {
+fn follow_advice(database: &Database) {
     let status = database.json("journal status");
     let advice = status["halt"]["explanation"].as_str().expect("a halt");
     assert!(database.ok("journal status").contains(advice));
-    for command in advice.split('`').skip(1).step_by(2).skip(skipped) {
+    for command in advice.split('`').skip(1).step_by(2) {
         database.ok(command.strip_prefix("mainstay ").expect("a command"));
     }
 }
@@ -193,9 +193,8 @@ fn the_printed_commands_end_a_halt() {
     database.ok("journal create");
     let mut server = serve(&database, &member, "");
     ctl(&member, "put a 1");
-    database.ok("journal snapshot --seal FILE");
-    // The first command in this text is the one that has sealed the journal.
-    follow_advice(&database, 1);
+    database.ok("journal snapshot --seal final.db");
+    follow_advice(&database);
     assert!(!server.wait().success());
     let mut server = serve(&database, &member, "");
 
@@ -219,7 +218,7 @@ fn the_printed_commands_end_a_halt() {
             .contains("revision 3 ")
             .then_some(())
     });
-    follow_advice(&database, 0);
+    follow_advice(&database);
     assert!(!server.wait().success());
     let _server = serve(&database, &member, "");
     assert_eq!(ctl(&member, "get a --from-key"), "a\n1\nb\n2\n");

@@ -210,7 +210,7 @@ pub const MUTANTS: &[Mutant] = &[
         "the apply stage wakes up all the time while a compaction scans",
         "crates/core/member/src/apply/compaction.rs",
         "self.next.filter(|_| !self.scanning)",
-        "self.next",
+        "if self.scanning { Some(self.scan_started) } else { self.next }",
     ),
     mutant(
         "--force-new-cluster keeps only entries up to the commit index in the WAL",

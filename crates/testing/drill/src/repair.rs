@@ -158,7 +158,7 @@ impl Operator<'_> {
                 };
                 if words.contains("on every machine, starting with") {
                     first = STOP_ALL;
-                } else if words.contains("docs/runbooks/corruption.md") {
+                } else if finding["check"] == "data-differs" && words.contains("runbooks/corruption.md") {
                     advice.extend(self.replace_minority());
                 } else if command.starts_with("systemctl status") {
                     advice.extend(self.read_log(place));

@@ -42,7 +42,8 @@ impl Security {
         Ok(needed.then(|| Arc::new(side)))
     }
 
-    pub(crate) fn uses_tls(&self, endpoints: &[String]) -> bool {
+    /// Whether connections to `endpoints` use TLS. The first endpoint's scheme decides, or else the TLS settings.
+    pub fn uses_tls(&self, endpoints: &[String]) -> bool {
         match endpoints.first().map_or("", |endpoint| scheme(endpoint).0) {
             "https" | "unixs" => true,
             "http" => false,

@@ -16,8 +16,8 @@ struct Wiretap {
 
 impl Wiretap {
     fn new(port: u16) -> Wiretap {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let url = format!("http://{}", listener.local_addr().expect("it is bound"));
         let heard = Arc::<Mutex<Vec<u8>>>::default();
         let shared = heard.clone();
         std::thread::spawn(move || {
@@ -33,17 +33,17 @@ impl Wiretap {
 
     /// Whether the password has passed since the last call.
     fn has_heard_password(&self) -> bool {
-        let heard = std::mem::take(&mut *self.heard.lock().unwrap());
+        let heard = std::mem::take(&mut *self.heard.lock().expect("no relay panics"));
         String::from_utf8_lossy(&heard).contains(PASSWORD)
     }
 }
 
 fn relay(from: &TcpStream, to: &TcpStream, heard: Arc<Mutex<Vec<u8>>>) {
-    let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+    let [mut from, mut to] = [from, to].map(|stream| stream.try_clone().expect("a descriptor"));
     std::thread::spawn(move || {
         let mut buffer = [0; 4096];
         while let Ok(length @ 1..) = from.read(&mut buffer) {
-            heard.lock().unwrap().extend(&buffer[..length]);
+            heard.lock().expect("no relay panics").extend(&buffer[..length]);
             let _ = to.write_all(&buffer[..length]);
         }
         let _ = to.shutdown(Shutdown::Write);

@@ -24,8 +24,8 @@ pub trait Host {
     /// Connects to one endpoint, and logs in.
     fn connect(&self, endpoint: &str) -> Result<Connection<'_>, HostError>;
 
-    /// Leaves out those of a member's advertised URLs at which a login would expose the user's password.
-    fn safe_for_login(&self, urls: Vec<String>) -> Vec<String>;
+    /// Whether the user's endpoints are reached over TLS, which they can be without having a scheme.
+    fn uses_tls(&self) -> bool;
 
     /// Asks a member about the times of its revisions. Returns `None` if it doesn't answer.
     ///

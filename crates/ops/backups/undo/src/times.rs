@@ -59,18 +59,17 @@ impl Reader<'_> {
         highest.or_else(|| self.other_members()?.iter().find_map(answer_of))
     }
 
-    /// One client URL for each other member at which we may log in.
+    /// The client URLs of the cluster's other members, as far as they are as secure as our endpoint. We send them the
+    /// user's password, and their answer decides which data is restored.
     fn other_members(&self) -> Option<Vec<String>> {
         let member = self.connect().ok()?;
         let request = pb::MemberListRequest::default();
         let list: pb::MemberListResponse = member.call("Cluster/MemberList", &request).ok()?;
+        let is_secure = |url: &String| url.starts_with("https:") || !self.host.uses_tls();
         let urls = list
             .members
             .into_iter()
-            .filter_map(|member| {
-                let urls = client::prefer_tls(member.client_ur_ls);
-                self.host.safe_for_login(urls).into_iter().next()
-            })
+            .filter_map(|member| member.client_ur_ls.into_iter().find(is_secure))
             .filter(|url| !self.options.endpoints.contains(url));
         Some(urls.collect())
     }

@@ -199,8 +199,8 @@ impl undo::Host for Host<'_> {
         Ok(plan::connection(self.context, self.runtime, client))
     }
 
-    fn safe_for_login(&self, urls: Vec<String>) -> Vec<String> {
-        self.context.safe_for_login(urls)
+    fn uses_tls(&self) -> bool {
+        self.context.security.uses_tls(&self.context.endpoints)
     }
 
     fn ask_times(&self, endpoint: &str, name: &str, number: i64) -> Option<serde_json::Value> {

@@ -837,6 +837,9 @@ fn intact_files_are_not_given_up_for_a_stale_leader_or_an_unrelated_cluster() {
     let mut cluster = Cluster::start(&harness, "last-copy", &[OURS; 2], &[]);
     let unrelated = Cluster::start(&harness, "unrelated", &[OURS], &[]);
     cluster.put(0, "a");
+    // The plan counts the keys in the data file, and only a clean stop is sure to have put ours there.
+    cluster.stop(0, Stop::Term);
+    start(&mut cluster, 0);
     let confirm = format!("--confirm={}", cluster_id(&all_keys(&cluster, 0)));
     cluster.make_leader(1);
     kill(&mut cluster, &[0]);

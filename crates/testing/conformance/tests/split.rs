@@ -156,6 +156,20 @@ fn separate_restores_wait_for_the_operator_and_report_a_split_of_their_making() 
         wait_for_report(&cluster, at, "A separate cluster accepts writes");
         cluster.ctl(at, &["put", "key", "value"]);
     }
+    // Both members have the same ID, but `doctor` must not give the URL of one as that of the other.
+    for (ours, theirs) in [(0, 1), (1, 0)] {
+        let (ours, theirs) = (cluster.endpoint(ours), cluster.endpoint(theirs));
+        let alias = theirs.replace("127.0.0.1", "localhost");
+        let endpoints = format!("--endpoints={ours},{alias},{theirs}");
+        let report = eventually("doctor reaches both clusters", || {
+            let args = ["doctor", "--window=0s", "-w=json", &endpoints];
+            Some(conformance::run(&harness.mainstay, &args).1).filter(|it| it.contains("each has a leader"))
+        });
+        assert!(
+            report.contains(&format!("\"text\":\"{ours} and http://")),
+            "{report}"
+        );
+    }
 }
 
 #[test]

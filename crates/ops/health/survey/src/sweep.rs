@@ -29,7 +29,7 @@ pub struct Sweep {
     pub(crate) began: Instant,
     contacts: Vec<Contact>,
     /// The members that have responded at each URL.
-    responders: BTreeMap<String, BTreeSet<MemberId>>,
+    responders: BTreeMap<String, BTreeMap<MemberId, Process>>,
     failures: BTreeMap<String, Failure>,
     /// The client URLs of each member that has appeared in a member list.
     advertised: BTreeMap<MemberId, Vec<String>>,
@@ -43,14 +43,22 @@ struct Failure {
     silent: Silent,
 }
 
-/// A process whose facts we already have. If another visit leads to it, we only record its ID.
-struct Known {
+/// A server that has responded. Its member ID doesn't identify it, because restored and copied members share theirs.
+struct Process {
     id: MemberId,
     process: Option<u64>,
     url: String,
 }
 
-impl Known {
+impl Process {
+    fn of(contact: &Contact) -> Process {
+        Process {
+            id: contact.id,
+            process: contact.process,
+            url: contact.url.clone(),
+        }
+    }
+
     fn is(&self, found: &Contact) -> bool {
         let is_same_process = match found.process {
             Some(_) => self.process == found.process,
@@ -129,7 +137,8 @@ impl Sweep {
 
     fn add_contact(&mut self, contact: Contact) {
         let responders = self.responders.entry(contact.url.clone()).or_default();
-        let is_first = responders.insert(contact.id);
+        let is_first = !responders.contains_key(&contact.id);
+        responders.entry(contact.id).or_insert(Process::of(&contact));
         if is_first && (contact.status.is_some() || contact.obstacle.is_some()) {
             self.contacts.push(contact);
         }
@@ -214,8 +223,9 @@ impl Sweep {
         let silent = self.silence_of(member, foreign);
         member.silence = silent.silence;
         member.error = silent.reason;
-        for (url, ids) in &self.responders {
-            if ids.len() == 1 && ids.contains(&member.id) {
+        let is_own = |process: &Process| process.id == member.id && !foreign.iter().any(|it| process.is(it));
+        for (url, processes) in &self.responders {
+            if processes.values().all(is_own) {
                 member.reached_at.push(url.clone());
             }
         }
@@ -227,7 +237,7 @@ impl Sweep {
 
     fn has_responded_at(&self, id: MemberId, urls: &[String]) -> bool {
         let mut responders = urls.iter().filter_map(|url| self.responders.get(url));
-        responders.any(|ids| ids.contains(&id))
+        responders.any(|processes| processes.contains_key(&id))
     }
 
     /// Takes out the contacts that belong to another cluster. The first endpoint that accepts writes decides which
@@ -323,7 +333,7 @@ impl Sweep {
                     reason: format!("{url} responds with the data of another cluster, {id:x}"),
                 };
             }
-            if let Some(other) = self.responders.get(url).and_then(BTreeSet::first) {
+            if let Some(other) = self.responders.get(url).and_then(|found| found.keys().next()) {
                 return Silent {
                     silence: Silence::Unknown,
                     reason: format!("{url} leads to the member {other:x}"),
@@ -340,12 +350,13 @@ impl Sweep {
     }
 }
 
-/// Contacts one URL, and returns it with the result. `known` is shared by all visits of a sweep.
+/// Contacts one URL, and returns it with the result. All visits of a sweep share `known`, which lists the processes whose
+/// facts we already have. If a visit leads to one of those, we only identify it.
 async fn visit(
     options: &Options,
     url: String,
     deadline: Instant,
-    known: &RefCell<Vec<Known>>,
+    known: &RefCell<Vec<Process>>,
 ) -> (String, Result<Contact, Failure>) {
     let is_known = |found: &Contact| known.borrow().iter().any(|process| process.is(found));
     let contact = match contact::contact(options, &url, deadline, is_known).await {
@@ -356,11 +367,7 @@ async fn visit(
         }
     };
     if contact.obstacle.is_none() && contact.metrics.is_some() {
-        known.borrow_mut().push(Known {
-            id: contact.id,
-            process: contact.process,
-            url: url.clone(),
-        });
+        known.borrow_mut().push(Process::of(&contact));
     }
     (url, Ok(contact))
 }

@@ -92,12 +92,20 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
             let text = format!(
                 "{name}, the member on this machine, does not respond, and the cluster does not list it."
             );
-            Finding::new(Severity::Error, name, text)
+            let finding = Finding::new(Severity::Error, name, text)
                 .causes(Impact::Reduced, format!("{name} is not a member."))
                 .run(
                     "mainstay rejoin",
                     "here, to bring it back, unless it is joining right now",
-                )
+                );
+            // `rejoin` goes by the member's settings, which may only name members that are gone.
+            match cluster.running().next() {
+                Some((member, _)) => finding.run(
+                    format!("mainstay rejoin {}", url_of(member)),
+                    "here, if the first command doesn't find the cluster",
+                ),
+                None => finding,
+            }
         }
         // It is joining, has been removed and is about to exit, or can't join because the journal is halted.
         Found::Unlisted(_) if cluster.has_journal => {

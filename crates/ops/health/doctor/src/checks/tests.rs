@@ -1166,6 +1166,19 @@ fn each_problem_is_found() {
 }
 
 #[test]
+fn a_member_that_was_left_out_is_told_where_its_cluster_is() {
+    let mut cluster = healthy();
+    cluster.members[0].reached_at = vec!["http://m1:2379".into()];
+    cluster.strangers.push(Stranger {
+        url: "http://m4:2379".into(),
+        found: Found::LeftOut("m4".into()),
+    });
+    let findings = crate::examine(&cluster, SCOPES[0]).findings;
+    let commands = Vec::from_iter(findings[0].steps.iter().map(|step| &*step.command));
+    assert_eq!(commands, ["mainstay rejoin", "mainstay rejoin http://m1:2379"]);
+}
+
+#[test]
 fn the_verdict_follows_from_the_findings() {
     use Health::*;
     fn gauge(cluster: &mut Cluster, members: &[usize], name: &str) {

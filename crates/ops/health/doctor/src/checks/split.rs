@@ -99,10 +99,10 @@ fn stray(cluster: &Cluster, Stranger { url, found }: &Stranger) -> Option<Findin
                     "here, to bring it back, unless it is joining right now",
                 );
             // `rejoin` goes by the member's settings, which may only name members that are gone.
-            match cluster.running().next() {
+            match cluster.running().find(|(_, status)| status.leader != 0) {
                 Some((member, _)) => finding.run(
                     format!("mainstay rejoin {}", url_of(member)),
-                    "here, if the first command doesn't find the cluster",
+                    format!("here, if that fails and you want the data of {}", member.label()),
                 ),
                 None => finding,
             }

@@ -1168,14 +1168,17 @@ fn each_problem_is_found() {
 #[test]
 fn a_member_that_was_left_out_is_told_where_its_cluster_is() {
     let mut cluster = healthy();
-    cluster.members[0].reached_at = vec!["http://m1:2379".into()];
+    // `rejoin` would refuse the URL of a member without a leader.
+    cluster.members[0].status.as_mut().unwrap().leader = 0;
+    cluster.members[1].reached_at = vec!["http://m2:2379".into()];
     cluster.strangers.push(Stranger {
         url: "http://m4:2379".into(),
         found: Found::LeftOut("m4".into()),
     });
     let findings = crate::examine(&cluster, SCOPES[0]).findings;
-    let commands = Vec::from_iter(findings[0].steps.iter().map(|step| &*step.command));
-    assert_eq!(commands, ["mainstay rejoin", "mainstay rejoin http://m1:2379"]);
+    let finding = findings.iter().find(|it| it.text.starts_with("m4")).unwrap();
+    let commands = Vec::from_iter(finding.steps.iter().map(|step| &*step.command));
+    assert_eq!(commands, ["mainstay rejoin", "mainstay rejoin http://m2:2379"]);
 }
 
 #[test]

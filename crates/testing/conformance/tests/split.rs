@@ -170,6 +170,13 @@ fn separate_restores_wait_for_the_operator_and_report_a_split_of_their_making() 
             "{report}"
         );
     }
+    // With copied settings, one of them sends its clients to the other.
+    cluster.stop(1, Stop::Term);
+    cluster.spawn(1, &[&format!("--advertise-client-urls={}", cluster.endpoint(0))]);
+    eventually("doctor sees where the advertised URL leads", || {
+        let (_, report) = cluster.try_ctl(1, &["doctor", "--window=0s", "-w=json"], "");
+        report.contains("the data of another cluster").then_some(())
+    });
 }
 
 #[test]

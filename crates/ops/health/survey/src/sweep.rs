@@ -229,15 +229,15 @@ impl Sweep {
                 member.reached_at.push(url.clone());
             }
         }
-        let is_only_elsewhere = !own.is_empty() && !self.has_responded_at(member.id, &member.client_urls);
+        let is_only_elsewhere = !own.is_empty() && !self.responders_at(&member.client_urls).any(is_own);
         if is_only_elsewhere && !member.client_urls.is_empty() {
             member.client_url_error = Some(member.error.clone());
         }
     }
 
-    fn has_responded_at(&self, id: MemberId, urls: &[String]) -> bool {
-        let mut responders = urls.iter().filter_map(|url| self.responders.get(url));
-        responders.any(|processes| processes.contains_key(&id))
+    fn responders_at(&self, urls: &[String]) -> impl Iterator<Item = &Process> {
+        let responders = urls.iter().filter_map(|url| self.responders.get(url));
+        responders.flat_map(BTreeMap::values)
     }
 
     /// Takes out the contacts that belong to another cluster. The first endpoint that accepts writes decides which
@@ -245,7 +245,7 @@ impl Sweep {
     fn take_foreign(&mut self, options: &Options) -> Result<Vec<Contact>, Error> {
         let endpoints = options.endpoints();
         let mut given = Vec::from_iter(&self.contacts);
-        given.retain(|contact| self.has_responded_at(contact.id, endpoints));
+        given.retain(|contact| self.responders_at(endpoints).any(|it| it.id == contact.id));
         if given.is_empty() {
             return Err(self.no_member());
         }

@@ -564,7 +564,8 @@ pub const STEPS: &[Step] = &[
         script: r"
             actionlint
             shellcheck --external-sources .ci/run xtask/src/verify/lib.sh packaging/{release,try-release} \
-                interop/{etcd-on-a-journal,traefik-and-coredns} interop/lab/{lab,boot,tests/kubeadm}",
+                interop/{etcd-on-a-journal,traefik-and-coredns,suites/without-failpoints} \
+                interop/lab/{lab,boot,tests/kubeadm}",
         ..STEP
     },
     Step {

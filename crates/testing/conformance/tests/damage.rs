@@ -400,16 +400,26 @@ fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
     cluster.spawn(2, &[]);
     wait_for_log(&mut cluster, 2, "waiting for a good copy");
     let port = cluster.members[2].client_port();
-    assert!(page(port, "/livez").contains("ok") && page(port, "/readyz").contains("repairing"));
-    assert!(page(port, "/health?exclude=NOSPACE&serializable=true").contains(r#""health":"true""#));
-    assert!(mainstay(&cluster, 2, "status").contains("is repairing its damaged data file"));
-    cluster.spawn(0, &[]);
-    // A start only waits five seconds for its source, which m0 can miss on a slow machine.
-    eventually("m2 copies the data of m0", || {
+    // A start only waits five seconds for its source, which a slow machine can miss.
+    let keep_waiting = |cluster: &mut Cluster| {
         if page(port, "/metrics").contains("\nmainstay_sidelined 1") {
             cluster.stop(2, Stop::Kill);
             cluster.spawn(2, &[]);
         }
+    };
+    let is_repairing = || page(port, "/readyz").contains("repairing");
+    let (live, health, status) = eventually("m2 waits throughout our requests", || {
+        keep_waiting(&mut cluster);
+        is_repairing().then_some(())?;
+        let health = page(port, "/health?exclude=NOSPACE&serializable=true");
+        let seen = (page(port, "/livez"), health, mainstay(&cluster, 2, "status"));
+        is_repairing().then_some(seen)
+    });
+    assert!(live.contains("ok") && health.contains(r#""health":"true""#));
+    assert!(status.contains("is repairing its damaged data file"), "{status}");
+    cluster.spawn(0, &[]);
+    eventually("m2 copies the data of m0", || {
+        keep_waiting(&mut cluster);
         cluster.server(2).log().contains("the member m0").then_some(())
     });
     assert_serves_the_value(&cluster, 2);

@@ -299,13 +299,12 @@ fn a_survivor_keeps_its_wal_tail_and_its_users_and_loses_its_alarms() {
         "a cluster with {megabytes} MB takes writes after {:?}",
         began.elapsed()
     );
-    assert_eq!(
-        cluster
-            .ctl(0, &["get", "", "--prefix", "--keys-only"])
-            .split_whitespace()
-            .count(),
-        megabytes + 1
+    // This reads every value from the disk.
+    let keys = cluster.ctl(
+        0,
+        &["get", "", "--prefix", "--keys-only", "--command-timeout=60s"],
     );
+    assert_eq!(keys.split_whitespace().count(), megabytes + 1);
     assert_eq!(owner(&cluster), old_owner);
     join_without_data(&mut cluster, 1);
     cluster.client_flags.clear();

@@ -321,7 +321,8 @@ fn mainstay_and_etcd_keep_the_users_of_a_directory() {
     let harness = Harness::find();
     for line in ["3.5", "3.6", "3.7"] {
         let member = Member::new(&format!("auth-{line}"));
-        let server = member.start(&harness, Program::Etcd(line), &[]);
+        // etcdctl gives a login two seconds, which a busy machine can spend on the default hash.
+        let server = member.start(&harness, Program::Etcd(line), &["--bcrypt-cost=4"]);
         member.ctl(&harness, &["put", "a", "secret"]);
         member.ctl(&harness, &["user", "add", "root:root"]);
         member.ctl(&harness, &["user", "grant-role", "root", "root"]);

@@ -718,7 +718,18 @@ pub const STEPS: &[Step] = &[
         tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &API_SERVER, &NEXT_ETCD],
         script: r"
             xtask interop --long --skip docs:: --skip the_death_of --skip a_history_is_linearizable \
-                --skip a_member_under_attack",
+                --skip a_member_under_attack --skip catch_up:: --skip a_survivor_keeps_its_wal_tail",
+        ..STEP
+    },
+    // These write so much that the disk stalls for every other test.
+    Step {
+        name: "long/gigabyte",
+        about: "a learner's catch-up and a recovery, each with a gigabyte of data",
+        runs: &[Release],
+        manner: Alone,
+        time_limit: minutes(30),
+        tools: &[&SERVER, &TESTS, &ETCD],
+        script: "RUST_TEST_THREADS=1 xtask interop --long catch_up:: a_survivor_keeps_its_wal_tail",
         ..STEP
     },
     Step {

@@ -1,5 +1,5 @@
-//! Tests the log archive on running clusters, including while members are killed or the bucket fails. `cargo xtask
-//! archive` runs longer versions of these tests.
+//! Tests the log archive on running clusters, including while members are killed or the bucket fails. `cargo xtask verify
+//! long/archive` runs longer versions of these tests.
 
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, thread};

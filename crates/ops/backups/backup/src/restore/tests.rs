@@ -25,6 +25,8 @@ const RULES: Rules = Rules {
     learners_max: 2,
 };
 const TOKEN: &str = "secret-token";
+/// The term of the first leader. In term 1, the archiver would take a membership change for a founding entry.
+const TERM: Term = Term(2);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
@@ -206,7 +208,7 @@ impl Run {
                 let (kind, data) = model.step(index, &mut self.random);
                 self.entries.push(wal::Entry {
                     kind,
-                    term: Term(1),
+                    term: TERM,
                     index: LogIndex(index),
                     data: data.into(),
                 });
@@ -260,7 +262,7 @@ impl Run {
             time,
             index,
             revision,
-            term: Term(1),
+            term: TERM,
             is_late: false,
         };
         let header = Header {

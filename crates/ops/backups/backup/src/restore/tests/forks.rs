@@ -128,7 +128,7 @@ impl World {
         let ids = (1..=self.members.len() as u64).map(MemberId);
         let seen = Observation {
             applied: index,
-            applied_term: Term(1),
+            applied_term: TERM,
             revision,
             committed: index,
             durable: index,

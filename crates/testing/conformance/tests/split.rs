@@ -180,6 +180,32 @@ fn separate_restores_wait_for_the_operator_and_report_a_split_of_their_making() 
 }
 
 #[test]
+fn a_member_that_has_joined_one_twin_does_not_count_for_the_other() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-twins", 3);
+    cluster.spawn(0, &[&cluster.initial(&[0])]);
+    cluster.put(0, "kept");
+    cluster.stop(0, Stop::Term);
+    conformance::copy(&cluster.members[0].data(), &cluster.members[1].data());
+    for at in [0, 1] {
+        cluster.spawn(at, &[]);
+        cluster.put(at, "own");
+    }
+    cluster.spawn(2, &[&format!("--join={}", cluster.endpoint(0))]);
+    cluster.put(2, "joined");
+
+    for (order, foreign) in [([1, 0, 2], &[0, 2][..]), ([2, 0, 1], &[1]), ([0, 1, 2], &[1])] {
+        let endpoints = order.map(|at| cluster.endpoint(at)).join(",");
+        let args = ["doctor", "--window=0s", "-w=json", "--endpoints", &endpoints];
+        eventually(&format!("doctor sets {foreign:?} apart from {order:?}"), || {
+            let report = conformance::run(&harness.mainstay, &args).1;
+            let is_apart = |at: &usize| report.contains(&format!("{} belong to", cluster.endpoint(*at)));
+            (Vec::from_iter((0..3).filter(is_apart)) == foreign).then_some(())
+        });
+    }
+}
+
+#[test]
 fn a_single_member_that_takes_up_a_longer_list_serves_once_it_has_grown() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "split-growing", 2);

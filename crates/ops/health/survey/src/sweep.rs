@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use doctor::{Cluster, ForeignMember, Found, Listed, Member, Metrics, Silence, Stranger};
+use fence::Difference;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
@@ -258,7 +259,15 @@ impl Sweep {
         let Some(reference) = candidates.find(|contact| contact.cluster_id.is_some()) else {
             return Ok(Vec::new());
         };
-        let differs = |contact: &Contact| reference.difference(contact).is_some();
+        // Twins each gather members under the same cluster ID, and only the member lists say who has joined which.
+        let has_twins = self.contacts.iter().any(|one| {
+            let mut others = self.contacts.iter();
+            others.any(|other| one.difference(other) == Some(Difference::Twin))
+        });
+        let differs = |contact: &Contact| {
+            reference.difference(contact).is_some()
+                || has_twins && (leaves_out(reference, contact) || leaves_out(contact, reference))
+        };
         let are_foreign = Vec::from_iter(self.contacts.iter().map(differs));
         let mut foreign = Vec::new();
         for (contact, is_foreign) in std::mem::take(&mut self.contacts).into_iter().zip(are_foreign) {
@@ -415,6 +424,12 @@ fn members_of(contact: &Contact) -> &[Listed] {
         .facts
         .as_ref()
         .map_or(&contact.members, |facts| &facts.members)
+}
+
+/// Whether we know the member list of `contact`, and `other` is another member that isn't in it.
+fn leaves_out(contact: &Contact, other: &Contact) -> bool {
+    let listed = members_of(contact);
+    contact.id != other.id && !listed.is_empty() && listed.iter().all(|member| member.id != other.id)
 }
 
 /// Builds the cluster from the member list of the most up-to-date member. If no member reveals its list, falls back to

@@ -396,7 +396,9 @@ fn unfinished_handshakes_time_out_without_blocking_clients() {
             "{read:?}"
         );
     }
-    assert!(server.log().contains("i/o timeout"), "{}", server.log());
+    eventually("the log gives the reason", || {
+        server.log().contains("i/o timeout").then_some(())
+    });
     expect_success(&harness, &member, ETCD, &keys.client("ca", "client"));
     server.stop(Stop::Term);
 }

@@ -117,6 +117,15 @@ fn restore(storage: Storage, compacts: bool, expected: &[&str]) {
         &[expected, &["pods (", "Done:"]].concat(),
     );
     let restored_at = Instant::now();
+    let [account, namespace] = ["serviceaccounts/shop/default", "namespaces/shop"].map(|path| {
+        let found: Value =
+            serde_json::from_str(&shell.ok(&format!("ctl get /registry/{path} -w json"))).expect("JSON");
+        found["kvs"][0]["create_revision"].as_i64().expect("a revision")
+    });
+    assert!(
+        account < namespace,
+        "a controller could have replaced the account"
+    );
     eventually("the API server serves the objects", || {
         (uids() == before).then_some(())
     });

@@ -321,16 +321,24 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
         .filter(|object| !present.contains_key(&object.kv.key))
         .collect();
     plan.warnings.extend(conflicts(reader, &root, &missing)?);
-    let ordered =
-        std::iter::once(namespace).chain(in_order(&objects).into_iter().map(|object| object.kv.clone()));
+    let mut ordered = vec![namespace];
+    ordered.extend(in_order(&objects).into_iter().map(|object| object.kv.clone()));
+    // As soon as the namespace exists, a controller creates a blank default account, which would lack its pull secrets.
+    let account = default_account(&root, name);
+    ordered.sort_by_key(|kv| kv.key != account.as_bytes());
     let overwrites = reader.options.changed == Changed::Overwrite;
-    reader.add_steps(&mut plan, ordered.collect(), present, overwrites)?;
+    reader.add_steps(&mut plan, ordered, present, overwrites)?;
     Ok(Undo {
         plan,
         revision,
         is_from_backups: reader.has_read_backups(),
         deleted,
     })
+}
+
+/// The key of the service account that every namespace has.
+fn default_account(root: &str, namespace: &str) -> String {
+    format!("{root}serviceaccounts/{namespace}/default")
 }
 
 /// Goes back from `revision` to the last revision at which the object at `key` wasn't visibly terminating.
@@ -360,7 +368,7 @@ fn before_encrypted_termination(
     name: &str,
     last: KeyAtRevision,
 ) -> Result<KeyAtRevision, Error> {
-    let account = format!("{root}serviceaccounts/{name}/default");
+    let account = default_account(root, name);
     // If the account still existed, this state is from an older backup, and the termination had not begun.
     if !reader
         .read(keys::only(account.as_bytes(), last.revision), None)?

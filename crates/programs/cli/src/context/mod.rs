@@ -364,19 +364,23 @@ impl Context {
         let config = self.config(endpoints);
         let span = self.timeout();
         let deadline = Instant::now() + span;
-        let connected = within(span, async {
+        // On a busy machine, the time can run out before the last retry has reported its reason.
+        let mut at_timeout = timed_out();
+        let attempts = async {
             match Client::connect(&config, None).await {
                 // Print the reason for the failed connection now, because the retries may go on until the command times
                 // out.
                 Err(client::Error::TimedOut { last }) => {
                     let hint = self.connection_hint();
                     note!("{last}; trying again for {}{hint}", duration(span));
+                    at_timeout = client::Error::TimedOut { last }.into();
                 }
                 connected => return Ok(connected?),
             }
-            Ok(Client::connect(&config, Some(deadline)).await?)
-        })
-        .await;
+            Ok::<_, Failure>(Client::connect(&config, Some(deadline)).await?)
+        };
+        let connected = tokio::time::timeout(span, attempts).await;
+        let connected = connected.unwrap_or(Err(at_timeout));
         connected.map_err(|failure| match self.identity {
             Some(Identity::User(..)) if failure.cause == Cause::TimedOut => login_timed_out(),
             _ => failure,

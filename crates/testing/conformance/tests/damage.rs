@@ -442,6 +442,27 @@ fn a_member_of_three_votes_before_it_spends_time_on_its_backups() {
     assert_eq!(kept_files(&cluster, 0), 0);
 }
 
+#[test]
+fn a_member_of_three_is_repaired_from_backups_that_have_gone_on_without_it() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-left-behind", 3, true);
+    let target = start_backups(&mut cluster, &[]);
+    cluster.ctl_until_success(2, &["get", "late"]);
+    cluster.stop(2, Stop::Term);
+    cluster.put(0, "missed");
+    wait_for_archive(&cluster, &target, "missed");
+    damage(&cluster, 2);
+    let data_dir = format!("--data-dir={}", cluster.members[2].data().display());
+    let urls = format!("--initial-advertise-peer-urls={}", cluster.peer(2));
+    let list = cluster.initial(&cluster.all());
+    let repair = ["repair", "--", "--name=m2", &data_dir, &urls, &list, &target];
+    let (is_done, text) = run(&harness.mainstay, &repair);
+    assert!(is_done && text.contains("the backups"), "{text}");
+    cluster.spawn(2, &[]);
+    assert_serves_the_value(&cluster, 2);
+    assert!(cluster.ctl(2, &["get", "missed"]).contains("missed"));
+}
+
 /// Starts three members, of which m2 has stopped and would need a snapshot.
 fn start_with_straggler<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> {
     let mut cluster = Cluster::own(harness, name, 3);

@@ -115,11 +115,11 @@ impl Sources for Peers<'_> {
         Ok(path)
     }
 
-    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
+    fn newest_backup(&mut self, _: LogIndex) -> Result<Option<Witness>, Obstacle> {
         Ok(None)
     }
 
-    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
+    fn restore(&mut self, _: LogIndex) -> Result<(PathBuf, Witness), Obstacle> {
         Err(Obstacle::Lasting("there are none".to_owned()))
     }
 }

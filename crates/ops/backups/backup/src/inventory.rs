@@ -156,6 +156,13 @@ impl Archive {
 }
 
 impl Inventory {
+    /// Forgets the backups and the log files that end after the entry `last`. The target itself isn't changed.
+    pub fn truncate(&mut self, last: LogIndex) {
+        self.catalog.entries.retain(|entry| entry.id.index <= last);
+        self.files.retain(|file| file.to.index <= last);
+        self.lost.retain(|file| file.to.index <= last);
+    }
+
     /// The spans, oldest first.
     pub fn spans(&self) -> Vec<Span<'_>> {
         self.runs()

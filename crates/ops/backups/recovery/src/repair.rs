@@ -98,10 +98,10 @@ pub trait Sources {
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle>;
     /// Gets a copy of that member's data file.
     fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle>;
-    /// The last entry in the backups, or `None` if there are none.
-    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle>;
-    /// Restores the newest state that is intact in the backups, and returns it with its last entry.
-    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle>;
+    /// The last entry in the backups, or `None` if there are none. Files that end after the entry `last` don't count.
+    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<Witness>, Obstacle>;
+    /// Restores the newest state that is intact in those same files, and returns it with its last entry.
+    fn restore(&mut self, last: LogIndex) -> Result<(PathBuf, Witness), Obstacle>;
 }
 
 /// A repair that has succeeded.
@@ -299,16 +299,17 @@ fn witness(
 }
 
 /// The backups that record their last entry. One that a client has taken doesn't, so nothing proves its history.
-fn inventory(archive: &Archive) -> Result<Inventory, backup::Error> {
+fn inventory(archive: &Archive, last: LogIndex) -> Result<Inventory, backup::Error> {
     let mut inventory = archive.inventory()?;
     let has_witness = |entry: &backup::Entry| entry.manifest().is_some_and(|it| it.point.is_some());
     inventory.catalog.entries.retain(has_witness);
+    inventory.truncate(last);
     Ok(inventory)
 }
 
 /// Implements [`Sources::newest_backup`] for a real target.
-pub fn newest_backup(archive: &Archive) -> Result<Option<Witness>, Obstacle> {
-    Ok(inventory(archive)?.newest().map(|end| Witness {
+pub fn newest_backup(archive: &Archive, last: LogIndex) -> Result<Option<Witness>, Obstacle> {
+    Ok(inventory(archive, last)?.newest().map(|end| Witness {
         index: end.index,
         fingerprint: end.fingerprint,
         term: None,
@@ -319,6 +320,7 @@ pub fn newest_backup(archive: &Archive) -> Result<Option<Witness>, Obstacle> {
 /// arguments.
 pub fn restore_backup(
     archive: &Archive,
+    last: LogIndex,
     identities: &[Identity],
     work_dir: &Path,
     progress: OnProgress<'_>,
@@ -326,7 +328,7 @@ pub fn restore_backup(
 ) -> Result<Witness, Obstacle> {
     let restorer = Restorer {
         archive,
-        inventory: &inventory(archive)?,
+        inventory: &inventory(archive, last)?,
         identities,
         work_dir,
         progress,
@@ -440,7 +442,7 @@ impl<'a> Repair<'a> {
         // The whole cluster would wait for the target, which `check_wal_end` may need, or for a copy from a replica.
         if is_serving && self.is_only_voter() {
             sources
-                .newest_backup()
+                .newest_backup(LogIndex::MAX)
                 .map_err(|obstacle| obstacle.of("backups"))?;
             self.others.clear();
         }
@@ -480,7 +482,11 @@ impl<'a> Repair<'a> {
 
     /// Fails if replacing the damaged file would give up entries that the WAL has lost, unless the operator accepts that.
     fn check_wal_end(&mut self, sources: &mut dyn Sources) -> Result<(), Obstacle> {
-        let mut newest_backup = || sources.newest_backup().map_err(|obstacle| obstacle.of("backups"));
+        let mut newest_backup = || {
+            sources
+                .newest_backup(LogIndex::MAX)
+                .map_err(|obstacle| obstacle.of("backups"))
+        };
         // The backups of a larger cluster may well be ahead of this member.
         let is_only_voter = self.is_only_voter();
         let archived = || -> Result<LogIndex, Obstacle> {
@@ -603,15 +609,32 @@ impl<'a> Repair<'a> {
     }
 
     fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
-        let Some(newest) = sources.newest_backup()? else {
-            return Err(Obstacle::lasting("there are none that a member has taken"));
-        };
-        self.confirm_backup(newest)?;
+        let last = self.newest_confirmed(sources)?;
         // If that state is damaged, we get an older one, which may be from another history.
-        let (copy, end) = sources.restore()?;
+        let (copy, end) = sources.restore(last)?;
         self.confirm_backup(end).inspect_err(|_| self.remove(&copy))?;
         self.prepare(&copy, Checksums::Optional)?;
         Ok(copy)
+    }
+
+    /// The newest entry at which a file in the backups ends, and which our WAL shows to be of our own history.
+    fn newest_confirmed(&self, sources: &mut dyn Sources) -> Result<LogIndex, Obstacle> {
+        // Other voters go on archiving while we are away.
+        let mut last = if self.is_only_voter() {
+            LogIndex::MAX
+        } else {
+            self.last.0
+        };
+        while let Some(end) = sources.newest_backup(last)? {
+            match witness(&self.dirs.disk, &self.dirs.wal_dir(), self.last, end.index)? {
+                // A log file often ends with a new leader's empty entry, which proves nothing.
+                Some(ours) if ours.index < end.index && end.index <= self.last.0 => last = ours.index,
+                _ => return self.confirm_backup(end).map(|()| end.index),
+            }
+        }
+        Err(Obstacle::lasting(
+            "no member has taken one that the WAL continues",
+        ))
     }
 
     /// Like [`Repair::confirm`], except that we don't wait for backups to catch up.

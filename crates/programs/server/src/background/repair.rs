@@ -534,16 +534,17 @@ impl Sources for Others<'_> {
         }
     }
 
-    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
+    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<Witness>, Obstacle> {
         let Some(backups) = self.backups else {
             return Ok(None);
         };
         let archive = backups.location.archive(self.cluster_id);
-        let newest = doctor_host::MayHang::new().within(self.time_left(), move || newest_backup(&archive));
+        let newest =
+            doctor_host::MayHang::new().within(self.time_left(), move || newest_backup(&archive, last));
         newest.unwrap_or_else(|| Err(Obstacle::Passing("the target doesn't answer".to_owned())))
     }
 
-    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
+    fn restore(&mut self, last: LogIndex) -> Result<(PathBuf, Witness), Obstacle> {
         if let Some((_, obstacle)) = self.trial.as_ref().filter(|(at, _)| Instant::now() < *at) {
             return Err(obstacle.clone());
         }
@@ -567,7 +568,7 @@ impl Sources for Others<'_> {
         };
         let path = self.dirs.data_file().with_extension("tmp.repair");
         let archive = backups.location.archive(self.cluster_id);
-        let saved = restore_backup(&archive, &identities, &backups.work_dir, &progress, &path);
+        let saved = restore_backup(&archive, last, &identities, &backups.work_dir, &progress, &path);
         if !is_stopped {
             let again = Obstacle::Passing("they will be tried again later".to_owned());
             self.trial = Some((

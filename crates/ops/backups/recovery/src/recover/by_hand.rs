@@ -112,14 +112,14 @@ impl Sources for Backups<'_> {
         unreachable!("no member has made an offer")
     }
 
-    fn newest_backup(&mut self) -> Result<Option<Witness>, Obstacle> {
+    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<Witness>, Obstacle> {
         match self.archive()? {
-            Some(archive) => repair::newest_backup(&archive),
+            Some(archive) => repair::newest_backup(&archive, last),
             None => Ok(None),
         }
     }
 
-    fn restore(&mut self) -> Result<(PathBuf, Witness), Obstacle> {
+    fn restore(&mut self, last: LogIndex) -> Result<(PathBuf, Witness), Obstacle> {
         let recovery = self.0;
         let Some(archive) = self.archive()? else {
             return Err(Obstacle::lasting("there are none"));
@@ -129,7 +129,7 @@ impl Sources for Backups<'_> {
         let progress = |step, bytes, total| observer(super::Event::Progress { step, bytes, total });
         let identities = recovery.identities()?;
         let work_dir = recovery.work_dir();
-        let end = repair::restore_backup(&archive, &identities, &work_dir, &progress, &path)?;
+        let end = repair::restore_backup(&archive, last, &identities, &work_dir, &progress, &path)?;
         Ok((path, end))
     }
 }

@@ -147,7 +147,8 @@ impl Operator<'_> {
                 let (command, words) = (text(&step["command"]), text(&step["text"]));
                 let named = words
                     .split([' ', ',', '.'])
-                    .find_map(|word| self.world.named(word));
+                    .find_map(|word| self.world.named(word))
+                    .filter(|_| !words.starts_with("here"));
                 let is_local = words.contains("machine") || words.starts_with("here") || command.is_empty();
                 let place = named.or(self.world.named(&text(&finding["member"])).filter(|_| is_local));
                 let place = place.unwrap_or(at);

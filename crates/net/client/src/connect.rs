@@ -71,81 +71,90 @@ const REPEATS_MAX: u32 = 100;
 impl Client {
     /// Connects to the first endpoint that responds before `deadline`, and logs in.
     ///
-    /// Connection attempts start 0.5 s apart. When logging in, members that have a leader are preferred. Without a
-    /// deadline, each endpoint is tried only once.
+    /// Connection attempts start 0.5 s apart. When logging in, members that have a leader are preferred. The first
+    /// attempt at each endpoint gets the whole dial timeout, and without a deadline it is the only one.
     ///
     /// # Errors
     /// Fails if no endpoint can be reached, or if the login fails.
     pub fn connect(config: &Config, deadline: Option<Instant>) -> BoxFuture<'_, Result<Client, Error>> {
-        Box::pin(Client::try_endpoints(config, deadline))
+        Box::pin(async move {
+            let tls = config.security.for_endpoints(&config.endpoints, "h2")?;
+            let try_endpoints = || Client::try_endpoints(config, tls.as_deref(), deadline);
+            let mut outcome = try_endpoints().await;
+            while let (Err(Error::TimedOut { .. }), Some(deadline)) = (&outcome, deadline)
+                && Instant::now() + RETRY_PAUSE < deadline
+            {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                // A retry that the deadline cuts short has no reason to report, so we keep the previous one.
+                let retried = tokio::time::timeout_at(deadline, try_endpoints()).await;
+                outcome = retried.unwrap_or(outcome);
+            }
+            outcome
+        })
     }
 
-    async fn try_endpoints(config: &Config, deadline: Option<Instant>) -> Result<Client, Error> {
-        let tls = config.security.for_endpoints(&config.endpoints, "h2")?;
+    /// Tries each endpoint once. [`Error::TimedOut`] means that another try may succeed.
+    async fn try_endpoints(
+        config: &Config,
+        tls: Option<&ClientSide>,
+        deadline: Option<Instant>,
+    ) -> Result<Client, Error> {
         let has_choice = config.endpoints.len() > 1;
         let mut last = String::new();
-        loop {
-            let mut may_succeed = false;
-            let tls = tls.as_deref();
-            let mut attempts = Vec::new();
-            for endpoint in &config.endpoints {
-                attempts.push(async move {
-                    (
-                        endpoint,
-                        Client::dial(config, endpoint, tls, dial::WINDOW_BYTES, true).await,
-                    )
-                });
-            }
-            let mut attempts = Attempts::new(attempts, HEAD_START);
-            let mut unavailable = None;
-            let mut refusal = None;
-            while let Some((endpoint, dialed)) = attempts.next().await {
-                match dialed {
-                    Ok(mut client) => {
-                        client.identity = config.identity.clone();
-                        // A login hangs at a member that has no leader. If there are other endpoints to try, we
-                        // therefore ask the member to fail at once in that case.
-                        let metadata: &[_] = if has_choice { &[REQUIRE_LEADER] } else { &[] };
-                        match client.log_in_before(deadline, metadata).await {
-                            Err(status)
-                                if has_choice && status.message == NOT_SUPPORTED_FOR_LEARNER.message =>
-                            {
-                                last = format!("{endpoint}: {}", status.message);
-                            }
-                            Err(status) if has_choice && status.code == Code::Unavailable => {
-                                unavailable.get_or_insert(client);
-                            }
-                            result => return result.map(|()| client).map_err(Error::Identity),
+        let mut may_succeed = false;
+        let mut attempts = Vec::new();
+        for endpoint in &config.endpoints {
+            attempts.push(async move {
+                (
+                    endpoint,
+                    Client::dial(config, endpoint, tls, dial::WINDOW_BYTES, true).await,
+                )
+            });
+        }
+        let mut attempts = Attempts::new(attempts, HEAD_START);
+        let mut unavailable = None;
+        let mut refusal = None;
+        while let Some((endpoint, dialed)) = attempts.next().await {
+            match dialed {
+                Ok(mut client) => {
+                    client.identity = config.identity.clone();
+                    // A login hangs at a member that has no leader. If there are other endpoints to try, we
+                    // therefore ask the member to fail at once in that case.
+                    let metadata: &[_] = if has_choice { &[REQUIRE_LEADER] } else { &[] };
+                    match client.log_in_before(deadline, metadata).await {
+                        Err(status) if has_choice && status.message == NOT_SUPPORTED_FOR_LEARNER.message => {
+                            last = format!("{endpoint}: {}", status.message);
                         }
-                    }
-                    Err(DialError::Permanent(text)) => refusal = Some(text),
-                    Err(DialError::Temporary(text)) => {
-                        (may_succeed, last) = (true, format!("{endpoint}: {text}"));
+                        Err(status) if has_choice && status.code == Code::Unavailable => {
+                            unavailable.get_or_insert(client);
+                        }
+                        result => return result.map(|()| client).map_err(Error::Identity),
                     }
                 }
+                Err(DialError::Permanent(text)) => refusal = Some(text),
+                Err(DialError::Temporary(text)) => {
+                    (may_succeed, last) = (true, format!("{endpoint}: {text}"));
+                }
             }
-            if let Some(client) = unavailable {
-                client
-                    .log_in_before(deadline, &[])
-                    .await
-                    .map_err(Error::Identity)?;
-                return Ok(client);
-            }
-            // Include the permanent error (`refusal`) in the message. Otherwise a temporary error, such as one endpoint
-            // being down, could hide a bad certificate at another endpoint.
-            last = match (refusal, may_succeed) {
-                (Some(refusal), true) => format!("{last}; {refusal}"),
-                (Some(refusal), false) => refusal,
-                (None, _) => last,
-            };
-            if !may_succeed && !config.endpoints.is_empty() {
-                return Err(Error::Unreachable(last));
-            }
-            if deadline.is_none_or(|deadline| Instant::now() + RETRY_PAUSE >= deadline) {
-                return Err(Error::TimedOut { last });
-            }
-            tokio::time::sleep(RETRY_PAUSE).await;
         }
+        if let Some(client) = unavailable {
+            client
+                .log_in_before(deadline, &[])
+                .await
+                .map_err(Error::Identity)?;
+            return Ok(client);
+        }
+        // Include the permanent error (`refusal`) in the message. Otherwise a temporary error, such as one endpoint
+        // being down, could hide a bad certificate at another endpoint.
+        last = match (refusal, may_succeed) {
+            (Some(refusal), true) => format!("{last}; {refusal}"),
+            (Some(refusal), false) => refusal,
+            (None, _) => last,
+        };
+        if !may_succeed && !config.endpoints.is_empty() {
+            return Err(Error::Unreachable(last));
+        }
+        Err(Error::TimedOut { last })
     }
 
     /// Connects to one endpoint, without logging in.
@@ -402,6 +411,21 @@ mod tests {
             });
             let client = Client::connect(&config, None).await.unwrap();
             assert_eq!(client.authority, expected);
+        });
+    }
+
+    #[test]
+    fn a_retry_that_hangs_ends_at_the_deadline_with_the_last_reason() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let config = config(&[&listener]);
+            let close_once = async { drop(listener.accept().await.unwrap()) };
+            let connect = Client::connect(&config, Some(Instant::now() + Duration::from_millis(500)));
+            let connect = tokio::time::timeout(Duration::from_secs(60), connect);
+            let (outcome, ()) = tokio::join!(connect, close_once);
+            let outcome = outcome.expect("it ends by itself");
+            assert!(matches!(outcome, Err(Error::TimedOut { last }) if last.contains(&address(&listener))));
         });
     }
 

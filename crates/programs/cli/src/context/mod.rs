@@ -364,7 +364,7 @@ impl Context {
         let config = self.config(endpoints);
         let span = self.timeout();
         let deadline = Instant::now() + span;
-        // On a busy machine, the time can run out before the last retry has reported its reason.
+        // If the time runs out before any retry has ended, we report the reason of the first attempt.
         let mut at_timeout = timed_out();
         let attempts = async {
             match Client::connect(&config, None).await {

@@ -145,18 +145,15 @@ impl Operator<'_> {
                 finding["impact"] != "none" || FOLLOW_UPS.iter().any(|check| finding["check"] == *check)
             }) {
                 let (command, words) = (text(&step["command"]), text(&step["text"]));
-                let named = words
-                    .split([' ', ',', '.'])
-                    .find_map(|word| self.world.named(word))
-                    .filter(|_| !words.starts_with("here"));
-                let is_local = words.contains("machine") || words.starts_with("here") || command.is_empty();
-                let place = named.or(self.world.named(&text(&finding["member"])).filter(|_| is_local));
-                let place = place.unwrap_or(at);
-                let is_lost = || {
-                    self.world
-                        .named(&text(&finding["member"]))
-                        .is_some_and(|at| !self.world.machines[at].has_data())
+                let subject = self.world.named(&text(&finding["member"]));
+                let mut names = words.split([' ', ',', '.']);
+                let place = match names.find_map(|word| self.world.named(word)) {
+                    _ if words.starts_with("here") => at,
+                    Some(named) => named,
+                    None if words.contains("machine") || command.is_empty() => subject.unwrap_or(at),
+                    None => at,
                 };
+                let is_lost = || subject.is_some_and(|at| !self.world.machines[at].has_data());
                 if words.contains("on every machine, starting with") {
                     first = STOP_ALL;
                 } else if finding["check"] == "data-differs" && words.contains("runbooks/corruption.md") {
@@ -166,12 +163,7 @@ impl Operator<'_> {
                 } else if words.starts_with("if you no longer need it")
                     || words.starts_with("if its data is lost") && !is_lost()
                 {
-                    advice.extend(
-                        self.world
-                            .named(&text(&finding["member"]))
-                            .into_iter()
-                            .flat_map(|at| self.here(at, &words)),
-                    );
+                    advice.extend(subject.into_iter().flat_map(|at| self.here(at, &words)));
                 } else {
                     let found = self.here(place, &format!("$ {command}\n{words}"));
                     advice.extend(found.into_iter().map(|(at, line)| (at, format!("{first}{line}"))));

@@ -617,7 +617,8 @@ impl<'a> Repair<'a> {
         Ok(copy)
     }
 
-    /// The newest entry at which a file in the backups ends, and which our WAL shows to be of our own history.
+    /// How far we can restore from the backups. Our WAL must have the last restored entry, to prove that the backups are
+    /// of our own history.
     fn newest_confirmed(&self, sources: &mut dyn Sources) -> Result<LogIndex, Obstacle> {
         // Other voters go on archiving while we are away.
         let mut last = if self.is_only_voter() {
@@ -632,9 +633,7 @@ impl<'a> Repair<'a> {
                 _ => return self.confirm_backup(end).map(|()| end.index),
             }
         }
-        Err(Obstacle::lasting(
-            "no member has taken one that the WAL continues",
-        ))
+        Err(Obstacle::lasting("there are none that the WAL continues"))
     }
 
     /// Like [`Repair::confirm`], except that we don't wait for backups to catch up.

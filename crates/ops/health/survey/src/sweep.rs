@@ -259,7 +259,8 @@ impl Sweep {
         let Some(reference) = candidates.find(|contact| contact.cluster_id.is_some()) else {
             return Ok(Vec::new());
         };
-        // Twins each gather members under the same cluster ID, and only the member lists say who has joined which.
+        // If two members have the same ID, their separate clusters also share a cluster ID. Only the member lists can
+        // then tell us which of those clusters a third member has joined.
         let has_twins = self.contacts.iter().any(|one| {
             let mut others = self.contacts.iter();
             others.any(|other| one.difference(other) == Some(Difference::Twin))

@@ -399,17 +399,33 @@ fn a_member_is_checked_wherever_it_responds_and_only_root_sees_its_details() {
 
 #[test]
 fn the_printed_command_repairs_a_stale_peer_url() {
+    repair_stale_peer_url(OURS);
+}
+
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn the_stale_peer_url_of_etcd_is_found_on_its_machine() {
+    repair_stale_peer_url(Program::Etcd("3.7"));
+}
+
+fn repair_stale_peer_url(program: Program) {
     let (harness, member) = (Harness::find(), Member::new("doctor-paste"));
-    member.start(&harness, OURS, &[]).stop(Stop::Term);
+    member.start(&harness, program, &[]).stop(Stop::Term);
     let member = member.with_other_ports();
-    let _server = member.start(&harness, OURS, &[]);
+    let _server = member.start(&harness, program, &[]);
+    // Mainstay reports its settings itself, so it needs no installation.
+    if program != OURS {
+        install(&member);
+    }
     let endpoints = format!("--endpoints={}", member.endpoint());
     let line = || {
-        let (_, text) = conformance::run(
-            &harness.mainstay,
-            &["doctor", &endpoints, "--window=0s", "--command-timeout=30s"],
-        );
-        text.lines()
+        let output = Command::new(&harness.mainstay)
+            .args(["doctor", &endpoints, "--window=0s", "--command-timeout=30s"])
+            .env("MAINSTAY_ROOT", &member.dir)
+            .output()
+            .expect("it runs");
+        String::from_utf8_lossy(&output.stdout)
+            .lines()
             .find(|line| line.contains("member update"))
             .map(|line| line.trim_start_matches([' ', '$']).to_owned())
     };
@@ -418,20 +434,26 @@ fn the_printed_command_repairs_a_stale_peer_url() {
     assert_eq!(line(), None);
 }
 
+/// Writes a systemd unit for the member, which a command finds if `MAINSTAY_ROOT` is the member's folder.
+fn install(member: &Member) {
+    let units = member.dir.join("etc/systemd/system");
+    fs::create_dir_all(&units).expect("created");
+    let [_, urls @ ..] = listeners(member);
+    let unit = format!(
+        "[Service]\nExecStart=/usr/bin/etcd --data-dir=/data {}\n",
+        urls.join(" ")
+    );
+    fs::write(units.join("etcd.service"), unit).expect("written");
+}
+
 #[test]
 fn the_installed_member_is_found_without_arguments() {
     let (harness, member) = (Harness::find(), Member::new("doctor-installed"));
     let _server = member.start(&harness, OURS, &[]);
-    let units = member.dir.join("root/etc/systemd/system");
-    fs::create_dir_all(&units).expect("created");
-    let unit = format!(
-        "[Service]\nExecStart=/usr/bin/etcd {}\n",
-        listeners(&member).join(" ")
-    );
-    fs::write(units.join("etcd.service"), unit).expect("written");
+    install(&member);
     let output = Command::new(&harness.mainstay)
         .args(["doctor", "--window=0s", "--command-timeout=30s"])
-        .env("MAINSTAY_ROOT", member.dir.join("root"))
+        .env("MAINSTAY_ROOT", &member.dir)
         .output()
         .expect("it runs");
     let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
@@ -446,7 +468,7 @@ fn the_installed_member_is_found_without_arguments() {
         let output = Command::new(&harness.mainstay)
             .args(args)
             .args(["get", "where", "--command-timeout=2s"])
-            .env("MAINSTAY_ROOT", member.dir.join("root"))
+            .env("MAINSTAY_ROOT", &member.dir)
             .output()
             .expect("it runs");
         String::from_utf8_lossy(&output.stdout).contains("installed")

@@ -138,12 +138,23 @@ pub struct Member {
     pub clock: Option<ClockOffset>,
     /// The member's machine and settings. `None` for a member that runs etcd, unless we are on its machine.
     pub host: Option<Host>,
+    /// Its peer URLs according to the installation on this machine. Only set if `host` is `None`.
+    pub installed_peer_urls: Option<PeerSettings>,
     /// For a member that runs etcd, the boolean flags on its command line, by name without leading dashes. Settings
     /// from its environment or configuration file are not known.
     pub switches: BTreeMap<String, String>,
     /// Whether it has stopped because the leader's log has diverged from its own. This is only known on the member's own
     /// machine.
     pub has_diverged: bool,
+}
+
+/// The peer URLs in a member's own settings, which may differ from those in the member list.
+#[derive(Debug, Clone, Default)]
+pub struct PeerSettings {
+    /// `--initial-advertise-peer-urls`.
+    pub advertised: Vec<String>,
+    /// `--listen-peer-urls`.
+    pub listening: Vec<String>,
 }
 
 /// What we found at a URL where no member has answered.
@@ -262,6 +273,24 @@ impl Member {
             true => format!("{:x}", self.id),
             false => self.name.clone(),
         }
+    }
+
+    /// Its advertised and its listening peer URLs, if we know its settings.
+    pub(crate) fn peer_settings(&self) -> Option<(&[String], &[String])> {
+        match (&self.host, &self.installed_peer_urls) {
+            (Some(host), _) => Some((&host.advertised_peer_urls, &host.listen_peer_urls)),
+            (None, Some(urls)) => Some((&urls.advertised, &urls.listening)),
+            (None, None) => None,
+        }
+    }
+
+    /// The peer URLs that it advertises, if we know that the member list has none of its URLs.
+    pub(crate) fn moved_to(&self) -> Option<&[String]> {
+        let (advertised, listening) = self.peer_settings()?;
+        let is_listed = |urls: &[String]| self.peer_urls.iter().any(|url| urls.contains(url));
+        // `--initial-advertise-peer-urls` is ignored after the first start, so many installations leave it at its default.
+        let is_unset = advertised.is_empty() || advertised == ["http://localhost:2380"];
+        (!is_unset && !is_listed(advertised) && !is_listed(listening)).then_some(advertised)
     }
 
     /// Whether it is a learner other than a read replica.

@@ -29,7 +29,7 @@ pub use checks::{CHECKS, Check, DATA_DIFFERS_NAME, Scope, UNAVAILABLE_NAME, seco
 pub use clock::ClockOffset;
 pub use facts::{
     Certificate, Cluster, DIFFERING_KEYS_MAX, ForeignMember, Found, Hash, LocalSettings, Member, Migration,
-    RECOVERY_LEAP, SETTINGS, SWITCHES, Silence, Stranger, Usage,
+    PeerSettings, RECOVERY_LEAP, SETTINGS, SWITCHES, Silence, Stranger, Usage,
 };
 pub use finding::{Finding, Impact, Severity, Step, split_ctl};
 pub use host::{

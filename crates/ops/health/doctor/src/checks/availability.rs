@@ -215,11 +215,8 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
 
 /// Another member that has moved to the peer URLs of `member`.
 fn usurper_of<'a>(cluster: &'a Cluster, member: &Member) -> Option<&'a Member> {
-    let mut moved = cluster
-        .hosts()
-        .filter(|(other, host)| super::members::has_moved(other, host));
-    let (usurper, _) = moved.find(|(_, host)| host.advertised_peer_urls == member.peer_urls)?;
-    Some(usurper)
+    let mut others = cluster.members.iter();
+    others.find(|other| other.moved_to() == Some(&member.peer_urls))
 }
 
 /// Says what to do if a member doesn't come back to a cluster that has a quorum.

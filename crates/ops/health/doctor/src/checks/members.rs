@@ -7,7 +7,6 @@ use types::{LogIndex, Revision};
 use super::{Check, each};
 use crate::facts::{Cluster, DIFFERING_KEYS_MAX, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
-use crate::host::Host;
 
 /// A member that lags by more entries than this will need a noticeable time to catch up.
 pub(super) const BEHIND_MAX: u64 = 5000;
@@ -69,18 +68,12 @@ pub(super) const PEER_URL: Check = Check {
     about: "Reports a warning if a member's peer URLs in the member list differ from its own settings, for example \
             after its address has changed.",
     run: |cluster| {
-        let moved = cluster
-            .hosts()
-            .filter(|(member, host)| !member.is_learner && has_moved(member, host));
+        let moved = cluster.voters().filter_map(Member::moved_to);
         let can_elect = cluster.voters().count() >= moved.count() + cluster.majority();
-        each(cluster.hosts(), |(member, host)| {
-            if !has_moved(member, host) {
-                return None;
-            }
-            let listed = &member.peer_urls;
-            let advertised = &host.advertised_peer_urls;
-            let listed = listed.join(",");
-            let advertised = advertised.join(",");
+        let known = cluster.members.iter().filter(|it| it.peer_settings().is_some());
+        each(known, |member| {
+            let advertised = member.moved_to()?.join(",");
+            let listed = member.peer_urls.join(",");
             let text = format!(
                 "{} advertises the peer URL {advertised}, but the member list has {listed}, which is the address that \
                  other members will dial.",
@@ -106,14 +99,6 @@ pub(super) const PEER_URL: Check = Check {
         })
     },
 };
-
-pub(super) fn has_moved(member: &Member, host: &Host) -> bool {
-    let advertised = &host.advertised_peer_urls;
-    let is_in = |urls: &[String]| member.peer_urls.iter().any(|url| urls.contains(url));
-    // `--initial-advertise-peer-urls` is ignored after the first start, so many installations leave it at its default.
-    let is_default = advertised == &["http://localhost:2380"];
-    !(advertised.is_empty() || is_default || is_in(advertised) || is_in(&host.listen_peer_urls))
-}
 
 pub(super) const CLIENT_URL: Check = Check {
     name: "client-url",

@@ -580,6 +580,13 @@ const PROBLEMS: &[(&str, Severity, &str, Change)] = &[
     ("peer-url", Severity::Warning, "https://10.0.0.9:2380", |c| {
         host(c).advertised_peer_urls = vec!["https://10.0.0.9:2380".into()]
     }),
+    ("peer-url", Severity::Warning, "m3 advertises", |c| {
+        run_etcd(c);
+        c.members[2].installed_peer_urls = Some(facts::PeerSettings {
+            advertised: vec!["https://10.0.0.9:2380".into()],
+            listening: vec!["https://0.0.0.0:2380".into()],
+        })
+    }),
     ("backup-stopped", Severity::Error, "used to make", |c| {
         host(c).backup_marker = Some("/m".into())
     }),

@@ -75,6 +75,7 @@ pub(super) async fn cluster(
         installed::note_if_unlisted(&mut cluster, member);
     }
     installed::note_divergence(&mut cluster);
+    installed::note_peer_urls(&mut cluster);
     Ok((context, cluster))
 }
 

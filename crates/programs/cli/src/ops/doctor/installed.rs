@@ -1,7 +1,7 @@
 //! Supplies the connection settings that the operator left out, using the member installed on this machine.
 
 use config::Config;
-use doctor::{Cluster, Found, Stranger};
+use doctor::{Cluster, Found, PeerSettings, Stranger};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use installation::{Error, Installation, Search};
@@ -205,6 +205,34 @@ pub(super) fn note_if_unlisted(cluster: &mut Cluster, installed: &Installation) 
 fn is_installed(member: &doctor::Member, config: &Config) -> bool {
     let mut own = config.initial_advertise_peer_urls.iter();
     member.name == config.name || own.any(|url| member.peer_urls.contains(&url.to_string()))
+}
+
+/// Whether these are the settings of `member`. The name isn't enough, because this machine may run a member of another
+/// cluster.
+pub(super) fn describes(local: &Installation, member: &doctor::Member) -> bool {
+    let config = &local.config;
+    let shares =
+        |own: &[config::Url], listed: &[String]| own.iter().any(|url| listed.contains(&url.to_string()));
+    config.name == member.name
+        && (shares(&config.advertise_client_urls, &member.client_urls)
+            || shares(&config.initial_advertise_peer_urls, &member.peer_urls))
+        && config.data_dir.join("member").try_exists().unwrap_or(true)
+}
+
+/// etcd doesn't report its settings. If a member runs etcd on this machine, this reads its peer URLs from the installation.
+pub(super) fn note_peer_urls(cluster: &mut Cluster) {
+    let members = cluster.members.iter_mut();
+    let mut unknown = members.filter(|it| it.is_up() && it.host.is_none()).peekable();
+    if unknown.peek().is_some()
+        && let Ok(local) = find_quietly()
+        && let Some(member) = unknown.find(|member| describes(&local, member))
+    {
+        let texts = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
+        member.installed_peer_urls = Some(PeerSettings {
+            advertised: texts(&local.config.initial_advertise_peer_urls),
+            listening: texts(&local.config.listen_peer_urls),
+        });
+    }
 }
 
 /// Records whether the member installed on this machine has stopped itself because the other members lost data that it

@@ -123,7 +123,9 @@ async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
     }
 
     let is_expected = !context.args().is_empty();
-    if is_expected && !(cluster.members.iter()).any(|member| found.iter().any(|it| describes(it, member))) {
+    if is_expected
+        && !(cluster.members.iter()).any(|member| found.iter().any(|it| installed::describes(it, member)))
+    {
         let text = "The flags after -- were not checked, because no member has their name and URLs.";
         cluster.obstacles.push(text.to_owned());
     }
@@ -134,8 +136,8 @@ async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
         }
         // A test cluster may have several members on one machine, so we also look for each member by its name.
         let by_name = || find(&[format!("--name={}", member.name)]).ok();
-        let local = found.clone().filter(|it| describes(it, member));
-        match local.or_else(|| by_name().filter(|it| describes(it, member))) {
+        let local = found.clone().filter(|it| installed::describes(it, member));
+        match local.or_else(|| by_name().filter(|it| installed::describes(it, member))) {
             Some(local) => read_machine(&context, &local, at, &mut cluster, &mut facts).await,
             None => match &error {
                 None | Some(Error::NotFound | Error::Several(_)) => {}
@@ -157,18 +159,6 @@ async fn collect(context: &Context) -> Result<(Context, Cluster), Failure> {
 
 fn find(args: &[String]) -> Result<Installation, Error> {
     installation::find(&Search::new(args, doctor_host::default_host))
-}
-
-/// Whether these are the settings of `member`. The name isn't enough, because this machine may run a member of another
-/// cluster.
-fn describes(local: &Installation, member: &Member) -> bool {
-    let config = &local.config;
-    let shares =
-        |own: &[config::Url], listed: &[String]| own.iter().any(|url| listed.contains(&url.to_string()));
-    config.name == member.name
-        && (shares(&config.advertise_client_urls, &member.client_urls)
-            || shares(&config.initial_advertise_peer_urls, &member.peer_urls))
-        && config.data_dir.join("member").try_exists().unwrap_or(true)
 }
 
 /// Whether one of the member's peer URLs has an address of this machine.

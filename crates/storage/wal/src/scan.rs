@@ -377,7 +377,10 @@ fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result
 fn is_zero_from(file: &dyn File, mut offset: u64) -> std::io::Result<bool> {
     let mut buf = vec![0; CHUNK_BYTES as usize];
     while let Some(data) = file.next_data(offset)? {
-        match file.read_at(&mut buf, data)? {
+        // Reserved space counts as data once it is in the page cache. If a read ended within a page, the rest of that
+        // page would lead to the next read, and so on to the end of the segment.
+        let to_boundary = (CHUNK_BYTES - data % CHUNK_BYTES) as usize;
+        match file.read_at(&mut buf[..to_boundary], data)? {
             0 => break,
             len if buf[..len].iter().fold(0, |all, byte| all | byte) != 0 => return Ok(false),
             len => offset = data + len as u64,
@@ -502,5 +505,29 @@ impl Segment {
         self.chunk = Bytes::from(chunk);
         self.chunk_offset = offset;
         Ok(self.chunk.slice(..len as usize))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SEGMENT_BYTES;
+
+    /// On ext4 and XFS, `next_data` reveals how much of the reserved space has been read.
+    #[test]
+    fn the_search_for_data_does_not_read_all_the_reserved_space() -> std::io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let path = folder.path().join("segment");
+        std::fs::write(&path, [1; 80])?;
+        let file = disk::RealDisk.open(&path, disk::Open::Write)?;
+        file.allocate(SEGMENT_BYTES)?;
+        file.advise(disk::Advice::NoReadAhead);
+        let before = file.next_data(SEGMENT_BYTES / 2)?;
+        assert!(is_zero_from(&*file, 80)?);
+        assert_eq!(file.next_data(SEGMENT_BYTES / 2)?, before);
+
+        file.write_at(&[1], SEGMENT_BYTES - 1)?;
+        assert!(!is_zero_from(&*file, 80)?);
+        Ok(())
     }
 }

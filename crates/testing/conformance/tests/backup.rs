@@ -140,6 +140,53 @@ fn restore_with_etcd(line: &'static str) {
 }
 
 #[test]
+fn a_member_that_was_paused_catches_up_before_its_next_backup() {
+    let bucket = Bucket::start();
+    let harness = with_target(&bucket.url());
+    let mut cluster = Cluster::own(&harness, "backup-paused", 3);
+    cluster.flags = vec![ONCE.to_owned()];
+    cluster.start_all();
+    // The follower with the lowest ID has its turn as soon as a period begins.
+    let id = |at: &usize| u64::from_str_radix(&cluster.id(*at), 16).expect("an ID");
+    let paused = (0..3).min_by_key(id).expect("a member");
+    let leader = (paused + 1) % 3;
+    cluster.flags = vec!["--backup-interval=2s".to_owned()];
+    cluster.restart(paused, Stop::Term);
+    cluster.make_leader(leader);
+    eventually("a backup", || {
+        cluster.server(paused).log().contains(SAVED).then_some(())
+    });
+
+    cluster.server(paused).signal("STOP");
+    // This is more than the socket buffers can hold.
+    for _ in 0..20 {
+        let (is_done, text) = cluster.try_ctl(leader, &["put", "large"], &"x".repeat(500_000));
+        assert!(is_done, "{text}");
+    }
+    let revision = cluster.status(leader).expect("a status")["header"]["revision"].clone();
+    let date = |offset| run("date".as_ref(), &["-u", "-d", offset, "+%Y%m%dT%H%M%S"]).1;
+    let next_period = date("2 seconds");
+    eventually("a backup is due", || (date("now") >= next_period).then_some(()));
+    // The member wakes up believing that it has a leader, but can't catch up yet.
+    let others = [leader, (leader + 1) % 3];
+    others.iter().for_each(|at| cluster.server(*at).signal("STOP"));
+    cluster.server(paused).signal("CONT");
+    eventually("it misses its leader", || {
+        (cluster.members[paused].metric("etcd_server_has_leader") == 0).then_some(())
+    });
+    others.iter().for_each(|at| cluster.server(*at).signal("CONT"));
+
+    let manifest = eventually("a new backup", || {
+        let mut manifests = bucket.objects(".json").into_iter();
+        manifests.find_map(|bytes| {
+            let manifest: Value = serde_json::from_slice(&bytes).ok()?;
+            (manifest["id"].as_str()? >= next_period.trim()).then_some(manifest)
+        })
+    });
+    assert_eq!(manifest["content"]["revision"], revision);
+}
+
+#[test]
 fn backups_continue_without_the_member_that_made_them() {
     let bucket = Bucket::start();
     let harness = with_target(&bucket.url());

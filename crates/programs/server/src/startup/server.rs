@@ -632,6 +632,10 @@ impl Opened {
         if let Some(password) = setup.root_password {
             let _ = front.send(FrontCommand::EnableAuth(password));
         }
+        if let Some(backups) = &self.backups {
+            let front = front.clone();
+            backups.enable(Box::new(move |limit| accept::read_barrier(&front, limit)));
+        }
         if let Some(running) = &self.auto_cluster {
             let submit = move |request, result| drop(front.send(FrontCommand::OwnRequest(request, result)));
             let parts = auto_cluster::Parts {

@@ -32,6 +32,7 @@ use crate::background::fencing::Fencing;
 use crate::metrics::backups::{LogStatus, Status};
 use listing::Lister;
 use records::Records;
+use source::ReadBarrier;
 pub use source::Source;
 use workers::{Common, Message, Supervisor};
 
@@ -45,14 +46,19 @@ const LAST_UPLOAD_MAX: Duration = Duration::from_secs(5);
 /// A handle to the backup threads. When it is dropped they exit, though a worker first finishes its current action.
 pub struct Backups {
     pub status: Arc<Mutex<Status>>,
-    messages: Sender<Message>,
+    common: Arc<Common>,
 }
 
 impl Backups {
+    /// Lets backups begin. They need the front threads for `read_barrier`, and those start after the backup threads.
+    pub fn enable(&self, read_barrier: ReadBarrier) {
+        self.common.source.read_barrier.get_or_init(|| read_barrier);
+    }
+
     /// Uploads the rest of the log archive after the member has stopped. Waits for at most [`LAST_UPLOAD_MAX`].
     pub fn stop(&self, log: &Log) {
         let (reply, result) = mpsc::channel();
-        let _ = self.messages.send(Message::Stop(reply));
+        let _ = self.common.messages.send(Message::Stop(reply));
         let result = result.recv_timeout(LAST_UPLOAD_MAX);
         if let Err(reason) = result.unwrap_or_else(|_| Err("the upload took too long".to_owned())) {
             log.warn("the log archive may lack the last changes until a member runs")
@@ -64,7 +70,7 @@ impl Backups {
 
 impl Drop for Backups {
     fn drop(&mut self) {
-        let _ = self.messages.send(Message::Quit);
+        let _ = self.common.messages.send(Message::Quit);
     }
 }
 
@@ -107,7 +113,7 @@ pub fn start(
     let common = Arc::new(Common {
         settings,
         source,
-        messages: messages.clone(),
+        messages,
         must_hurry: Arc::default(),
         status: status.clone(),
         is_founder,
@@ -118,7 +124,7 @@ pub fn start(
             .map(|lane| Supervisor::new(lane, common.clone())),
         records: Records::start(&common, first_look, log),
         lister: Lister::new(common.clone(), status.clone()),
-        common,
+        common: common.clone(),
         log: log.clone(),
         status: status.clone(),
         started_at: Instant::now(),
@@ -127,7 +133,7 @@ pub fn start(
     };
     let thread = thread::Builder::new().name("archiver".to_owned());
     thread.spawn(move || driver.run(&inbox))?;
-    Ok(Backups { status, messages })
+    Ok(Backups { status, common })
 }
 
 /// Logs a warning if the target won't outlive the container or a reboot. The check gets its own thread, because the

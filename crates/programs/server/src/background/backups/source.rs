@@ -4,7 +4,7 @@
 
 use std::io::{self, Write};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use backup::{Cluster, MemberHash, Observation, Point, Rules, Voter};
@@ -21,14 +21,19 @@ use crate::startup::bootstrap;
 /// The timeout for a peer's hash. It is generous because the peer has to read all its revisions.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a backup waits for the data file to catch up with the committed entries.
+/// How long a backup waits for the member to catch up with its cluster, and then for its data file.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
+
+/// Makes a linearizable read on this member, and returns whether it has succeeded within the given time.
+pub type ReadBarrier = Box<dyn Fn(Duration) -> bool + Send + Sync>;
 
 pub struct Source {
     pub shared: Arc<Shared>,
     pub views: mvcc::ViewSource,
     pub rules: Rules,
+    /// Set once the member can serve reads.
+    pub(super) read_barrier: OnceLock<ReadBarrier>,
     dialer: Dialer,
     journal: Option<config::Journal>,
     disk: Arc<dyn Disk>,
@@ -52,6 +57,7 @@ impl Source {
                 checkpoint_persist: config.lease_checkpoint_persist,
                 learners_max: config.learners_max,
             },
+            read_barrier: OnceLock::new(),
             dialer: dialer.clone(),
             journal,
             disk: disk.clone(),
@@ -122,7 +128,7 @@ impl Source {
                 journal::Postgres::new(settings).and_then(|mut engine| engine.has_backup_target(digest));
             return is_used.map(|is_used| is_used.then_some(())).into();
         }
-        if wait_until(|| self.shared.is_ready()).is_err() {
+        if !wait_until(|| self.shared.is_ready()) {
             return Lookup::Unknown("this member hasn't caught up with its cluster yet".to_owned());
         }
         let mut answer = Lookup::Absent;
@@ -157,6 +163,13 @@ impl Source {
             })
     }
 
+    /// Waits for a linearizable read. Returns false if none succeeds in time, or if the member stops.
+    fn catch_up(&self) -> bool {
+        let is_stopped = || self.shared.raft_status.is_stopped();
+        let has_read = || self.read_barrier.get().is_some_and(|read| read(CATCH_UP_MAX));
+        wait_until(|| is_stopped() || has_read()) && !is_stopped()
+    }
+
     fn own_hash(&self, revision: Revision) -> Result<MemberHash, mvcc::Error> {
         let hash = self.views.load().hash_kv(revision)?;
         let current_revision = hash.current_revision();
@@ -189,18 +202,25 @@ impl Source {
 
 impl Cluster for Source {
     fn copy(&self, to: &mut dyn Write) -> io::Result<()> {
-        // Wait until the data file contains all committed entries. It can lag far behind, for example on a full disk.
-        // Verification wouldn't catch such a stale backup, because it compares hashes with the other members at the
-        // backup's own revision.
-        let committed = self.shared.raft_status.committed();
-        wait_until(|| self.shared.applied() >= committed)?;
+        // A stale backup would look like a loss of data, and verification wouldn't catch it, because that compares hashes
+        // at the backup's own revision. Our commit index is no help, since it is stale too after a pause or a partition.
+        if !self.catch_up() {
+            return Err(io::Error::other(
+                "it could not catch up with its cluster; run 'mainstay doctor'",
+            ));
+        }
         let revision = self.views.load().revision;
-        wait_until(|| {
+        let is_in_data_file = || {
             let view = self.views.load();
             let has_index =
                 mvcc::schema::consistent_index(&view.db).is_ok_and(|(index, _)| index > LogIndex::ZERO);
             has_index && view.hash().revision() >= revision
-        })?;
+        };
+        if !wait_until(is_in_data_file) {
+            return Err(io::Error::other(
+                "its data file is behind the raft log; check its disk",
+            ));
+        }
         let stream = self.views.load().db.stream();
         backup::write_snapshot(stream, to)
     }
@@ -254,17 +274,16 @@ fn dissenter(members: &[MemberRow], own: MemberId) -> Option<&str> {
     Some(&other.profile.name)
 }
 
-fn wait_until(is_reached: impl Fn() -> bool) -> io::Result<()> {
+/// Returns false if [`CATCH_UP_MAX`] has passed first.
+fn wait_until(is_reached: impl Fn() -> bool) -> bool {
     let start = Instant::now();
     while !is_reached() {
         if start.elapsed() > CATCH_UP_MAX {
-            return Err(io::Error::other(
-                "its data file is behind the raft log; check its disk",
-            ));
+            return false;
         }
         std::thread::sleep(CATCH_UP_PAUSE);
     }
-    Ok(())
+    true
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread;
+use std::time::Duration;
 
 use api::error::Status;
 use budget::{Budget, Purpose};
@@ -64,6 +65,15 @@ impl FrontCommand {
 
 /// The command channel of a front thread.
 pub type CommandSender = UnboundedSender<FrontCommand>;
+
+/// Makes a linearizable read through `front`, and returns whether it has succeeded within `limit`. If so, the member has
+/// applied every write that was acknowledged before the call.
+pub fn read_barrier(front: &CommandSender, limit: Duration) -> bool {
+    let (sender, result) = std::sync::mpsc::channel();
+    // This request is linearizable, but needs no credentials and reads no keys.
+    let _ = front.send(FrontCommand::OwnRequest(PeerRequest::DowngradeEnabled, sender));
+    result.recv_timeout(limit) == Ok(Ok(()))
+}
 
 /// Starts a front thread.
 pub fn start(

@@ -172,6 +172,18 @@ fn the_first_backup_waits_only_seconds_for_members_without_a_target() {
 }
 
 #[test]
+fn the_target_is_listed_after_a_failure_even_if_the_member_has_no_turn() {
+    let (mut member, end) = (Leader::new(), file(OWN, 5));
+    let answer = |action: &Action| target(&end)(action).filter(|_| !matches!(action, Action::BackUp));
+    assert!(matches!(member.until(100, answer), Some((_, Action::BackUp))));
+    member.seen.leader = MemberId::NONE;
+    let failure = Input::Done(Lane::Backup, Err(crate::Error::Source(String::new())));
+    member.archiver.handle(failure, &member.seen, member.now);
+    let answer = |action: &Action| target(&end)(action).filter(|_| !matches!(action, Action::ListAll));
+    assert!(matches!(member.until(100, answer), Some((_, Action::ListAll))));
+}
+
+#[test]
 fn a_rate_limit_gives_the_earlier_members_time_to_finish() {
     let mut leader = Leader::new();
     leader.archiver.options.rate_limit = RateLimit::parse("1MiB").unwrap();

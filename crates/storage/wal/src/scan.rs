@@ -226,7 +226,7 @@ impl Records {
             let what = "the length of the record";
             return Err(Error::Undecodable { path, offset, what });
         }
-        if is_zero_from(&**file, offset).at("read", &path)? {
+        if next_nonzero(&**file, offset).at("read", &path)?.is_none() {
             return Ok(true);
         }
         if !has_sync_point_after(&**file, offset).at("read", &path)? {
@@ -374,7 +374,8 @@ fn has_damaged_length(file: &dyn File, offset: u64, crc: u32) -> std::io::Result
     Ok(crc32c::crc32c_append(crc, &data) == record.crc)
 }
 
-fn is_zero_from(file: &dyn File, mut offset: u64) -> std::io::Result<bool> {
+/// The position of the first byte from `offset` on that isn't zero.
+fn next_nonzero(file: &dyn File, mut offset: u64) -> std::io::Result<Option<u64>> {
     let mut buf = vec![0; CHUNK_BYTES as usize];
     while let Some(data) = file.next_data(offset)? {
         // Reserved space counts as data once it is in the page cache. If a read ended within a page, the rest of that
@@ -382,11 +383,14 @@ fn is_zero_from(file: &dyn File, mut offset: u64) -> std::io::Result<bool> {
         let to_boundary = (CHUNK_BYTES - data % CHUNK_BYTES) as usize;
         match file.read_at(&mut buf[..to_boundary], data)? {
             0 => break,
-            len if buf[..len].iter().fold(0, |all, byte| all | byte) != 0 => return Ok(false),
-            len => offset = data + len as u64,
+            len if buf[..len].iter().fold(0, |all, byte| all | byte) == 0 => offset = data + len as u64,
+            _ => {
+                let zeros = buf.iter().take_while(|&&byte| byte == 0).count();
+                return Ok(Some(data + zeros as u64));
+            }
         }
     }
-    Ok(true)
+    Ok(None)
 }
 
 /// A sync point at `offset` itself counts too, unless its length is in another sector, since that length must be damaged.
@@ -394,8 +398,9 @@ fn has_sync_point_after(file: &dyn File, offset: u64) -> std::io::Result<bool> {
     let is_split = (offset + LENGTH_BYTES).is_multiple_of(SECTOR_BYTES);
     let mut buf = vec![0; CHUNK_BYTES as usize];
     let mut next = offset + LENGTH_BYTES * u64::from(is_split);
-    while let Some(data) = file.next_data(next)? {
-        let start = next.max(data - data % LENGTH_BYTES);
+    while let Some(data) = next_nonzero(file, next)? {
+        // The damage may have zeroed the length that precedes this byte.
+        let start = next.max((data - data % LENGTH_BYTES).saturating_sub(LENGTH_BYTES));
         let len = file.read_at(&mut buf, start)?;
         let mut frames = buf[..len]
             .windows(SYNC_POINT_BYTES)
@@ -523,11 +528,12 @@ mod tests {
         file.allocate(SEGMENT_BYTES)?;
         file.advise(disk::Advice::NoReadAhead);
         let before = file.next_data(SEGMENT_BYTES / 2)?;
-        assert!(is_zero_from(&*file, 80)?);
+        assert_eq!(next_nonzero(&*file, 80)?, None);
+        assert!(!has_sync_point_after(&*file, 40)?);
         assert_eq!(file.next_data(SEGMENT_BYTES / 2)?, before);
 
         file.write_at(&[1], SEGMENT_BYTES - 1)?;
-        assert!(!is_zero_from(&*file, 80)?);
+        assert_eq!(next_nonzero(&*file, 80)?, Some(SEGMENT_BYTES - 1));
         Ok(())
     }
 }

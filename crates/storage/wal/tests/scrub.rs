@@ -62,6 +62,20 @@ fn a_lost_sector_before_a_sync_point_is_damage() {
 }
 
 #[test]
+fn a_sync_point_whose_length_is_lost_too_still_reveals_the_damage() {
+    let (memory, mut wal) = sample(wal::SEGMENT_BYTES);
+    let start = content(&memory, &segment(FIRST)).len();
+    save(&mut wal, ENTRIES + 1);
+    wal.write_sync_point().unwrap();
+    drop(wal);
+    // Only the last sync point's record remains, which has 16 bytes.
+    let end = content(&memory, &segment(FIRST)).len() - 16;
+    let file = memory.open(&segment(FIRST), Open::Write).unwrap();
+    file.write_at(&vec![0; end - start], start as u64).unwrap();
+    assert!(matches!(wal::check(&memory, dir()), Err(Error::Lost { .. })));
+}
+
+#[test]
 fn a_lost_sector_in_unsynced_writes_is_not_damage_even_if_a_value_has_sync_points() {
     for sector in 1..20 {
         let (memory, mut wal) = sample(wal::SEGMENT_BYTES);

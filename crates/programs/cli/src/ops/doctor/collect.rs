@@ -74,8 +74,7 @@ pub(super) async fn cluster(
     if let Some(member) = silent {
         installed::note_if_unlisted(&mut cluster, member);
     }
-    installed::note_divergence(&mut cluster);
-    installed::note_peer_urls(&mut cluster);
+    installed::note_local_facts(&mut cluster, member.clone());
     Ok((context, cluster))
 }
 

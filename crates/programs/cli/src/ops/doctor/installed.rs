@@ -219,36 +219,27 @@ pub(super) fn describes(local: &Installation, member: &doctor::Member) -> bool {
         && config.data_dir.join("member").try_exists().unwrap_or(true)
 }
 
-/// etcd doesn't report its settings. If a member runs etcd on this machine, this reads its peer URLs from the installation.
-pub(super) fn note_peer_urls(cluster: &mut Cluster) {
-    let members = cluster.members.iter_mut();
-    let mut unknown = members.filter(|it| it.is_up() && it.host.is_none()).peekable();
-    if unknown.peek().is_some()
-        && let Ok(local) = find_quietly()
-        && let Some(member) = unknown.find(|member| describes(&local, member))
-    {
-        let texts = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
-        member.installed_peer_urls = Some(PeerSettings {
-            advertised: texts(&local.config.initial_advertise_peer_urls),
-            listening: texts(&local.config.listen_peer_urls),
-        });
+/// Adds the facts that only the installed member's files reveal. `known` saves us a search for that member.
+pub(super) fn note_local_facts(cluster: &mut Cluster, known: Option<Installation>) {
+    if cluster.members.iter().all(|it| it.is_up() && it.host.is_some()) {
+        return;
     }
-}
-
-/// Records whether the member installed on this machine has stopped itself because the other members lost data that it
-/// still has. We can only learn this from a marker file in its data directory.
-pub(super) fn note_divergence(cluster: &mut Cluster) {
-    let mut stopped = cluster
-        .members
-        .iter_mut()
-        .filter(|member| !member.is_up())
-        .peekable();
-    if stopped.peek().is_some()
-        && let Ok(Installation { config, .. }) = find_quietly()
-        && recovery::check::has_met_other_history(&config.data_dir)
-    {
-        for member in stopped {
-            member.has_diverged = is_installed(member, &config);
+    let Some(local) = known.or_else(|| find_quietly().ok()) else {
+        return;
+    };
+    let config = &local.config;
+    let texts = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
+    for member in &mut cluster.members {
+        if !member.is_up() {
+            // A member leaves a marker when it stops because the others have lost data that it still has.
+            member.has_diverged =
+                is_installed(member, config) && recovery::check::has_met_other_history(&config.data_dir);
+        } else if member.host.is_none() && describes(&local, member) {
+            // etcd doesn't report its settings.
+            member.installed_peer_urls = Some(PeerSettings {
+                advertised: texts(&config.initial_advertise_peer_urls),
+                listening: texts(&config.listen_peer_urls),
+            });
         }
     }
 }

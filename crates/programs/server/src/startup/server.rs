@@ -633,14 +633,12 @@ impl Opened {
             let _ = front.send(FrontCommand::EnableAuth(password));
         }
         if let Some(backups) = &self.backups {
-            let front = front.clone();
-            backups.enable(Box::new(move |limit| accept::read_barrier(&front, limit)));
+            backups.enable(accept::OwnRequests(front.clone()));
         }
         if let Some(running) = &self.auto_cluster {
-            let submit = move |request, result| drop(front.send(FrontCommand::OwnRequest(request, result)));
             let parts = auto_cluster::Parts {
                 driver: driver.clone(),
-                submit: Box::new(submit),
+                requests: accept::OwnRequests(front),
                 dialer: setup.dialer,
                 metrics: setup.metrics,
                 log: log.clone(),

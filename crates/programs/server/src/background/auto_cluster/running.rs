@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Sender};
+use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -25,6 +25,7 @@ use super::{ListWatcher, Reasons, start_checks, wire};
 use crate::background::fencing::Fencing;
 use crate::driver::Driver;
 use crate::metrics::Metrics;
+use crate::requests::accept::OwnRequests;
 use crate::startup::bootstrap::StartError;
 
 /// The pause between two rounds while there is something to do, and while there isn't.
@@ -36,13 +37,10 @@ const STRAGGLER_PATIENCE: Duration = Duration::from_millis(300);
 // A founder must listen for long enough to hear from a member whose rounds are slowed by a peer that doesn't respond.
 const _: () = assert!(wire::TIMEOUT.as_millis() + IDLE_PAUSE.as_millis() < auto_cluster::LISTEN.as_millis());
 
-type ResultSender = Sender<Result<(), Status>>;
-
 /// What the thread needs from the running server.
 pub struct Parts {
     pub driver: Arc<Driver>,
-    /// Passes a request to a front thread, which sends back the result.
-    pub submit: Box<dyn Fn(PeerRequest, ResultSender) + Send>,
+    pub requests: OwnRequests,
     pub dialer: Dialer,
     /// Where the results of each round are published for `doctor`.
     pub metrics: Arc<Metrics>,
@@ -334,9 +332,7 @@ fn apply(change: Change, parts: &Parts) -> Result<(), Status> {
         Change::TransferLeadership(id) => Reconfiguration::TransferLeadership(id),
         Change::Remove(id) => Reconfiguration::Remove(id),
     });
-    let (sender, result) = mpsc::channel();
-    (parts.submit)(request, sender);
-    result.recv().unwrap_or(Err(error::STOPPED))
+    parts.requests.call(request)
 }
 
 fn explain(status: &Status) -> String {

@@ -30,9 +30,9 @@ use types::LogIndex;
 
 use crate::background::fencing::Fencing;
 use crate::metrics::backups::{LogStatus, Status};
+use crate::requests::accept::OwnRequests;
 use listing::Lister;
 use records::Records;
-use source::ReadBarrier;
 pub use source::Source;
 use workers::{Common, Message, Supervisor};
 
@@ -50,9 +50,9 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Lets backups begin. They need the front threads for `read_barrier`, and those start after the backup threads.
-    pub fn enable(&self, read_barrier: ReadBarrier) {
-        self.common.source.read_barrier.get_or_init(|| read_barrier);
+    /// Lets backups begin. Each needs a linearizable read, but the front threads start after the backup threads.
+    pub fn enable(&self, requests: OwnRequests) {
+        self.common.source.requests.get_or_init(|| requests);
     }
 
     /// Uploads the rest of the log archive after the member has stopped. Waits for at most [`LAST_UPLOAD_MAX`].

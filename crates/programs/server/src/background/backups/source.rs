@@ -16,6 +16,7 @@ use types::{LogIndex, Lookup, MemberId, Revision, Term};
 
 use crate::peers::codec;
 use crate::peers::kinds::BACKUP_TARGET_HEADER;
+use crate::requests::accept::OwnRequests;
 use crate::startup::bootstrap;
 
 /// The timeout for a peer's hash. It is generous because the peer has to read all its revisions.
@@ -25,15 +26,12 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(20);
 
-/// Makes a linearizable read on this member, and returns whether it has succeeded within the given time.
-pub type ReadBarrier = Box<dyn Fn(Duration) -> bool + Send + Sync>;
-
 pub struct Source {
     pub shared: Arc<Shared>,
     pub views: mvcc::ViewSource,
     pub rules: Rules,
     /// Set once the member can serve reads.
-    pub(super) read_barrier: OnceLock<ReadBarrier>,
+    pub(super) requests: OnceLock<OwnRequests>,
     dialer: Dialer,
     journal: Option<config::Journal>,
     disk: Arc<dyn Disk>,
@@ -57,7 +55,7 @@ impl Source {
                 checkpoint_persist: config.lease_checkpoint_persist,
                 learners_max: config.learners_max,
             },
-            read_barrier: OnceLock::new(),
+            requests: OnceLock::new(),
             dialer: dialer.clone(),
             journal,
             disk: disk.clone(),
@@ -166,7 +164,7 @@ impl Source {
     /// Waits for a linearizable read. Returns false if none succeeds in time, or if the member stops.
     fn catch_up(&self) -> bool {
         let is_stopped = || self.shared.raft_status.is_stopped();
-        let has_read = || self.read_barrier.get().is_some_and(|read| read(CATCH_UP_MAX));
+        let has_read = || self.requests.get().is_some_and(|it| it.read_barrier().is_ok());
         wait_until(|| is_stopped() || has_read()) && !is_stopped()
     }
 

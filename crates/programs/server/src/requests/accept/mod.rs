@@ -9,4 +9,4 @@ pub mod listen;
 mod thread;
 pub mod tls_configs;
 
-pub use thread::{CommandSender, FrontCommand, read_barrier, start};
+pub use thread::{CommandSender, FrontCommand, OwnRequests, start};

@@ -6,9 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::thread;
-use std::time::Duration;
 
-use api::error::Status;
+use api::error::{self, Status};
 use budget::{Budget, Purpose};
 use listener::handshake::{self, DETECT_PROTOCOL_MAX};
 use listener::{Incoming, Listener, ListenerKind, ListenerTls, Plain, Protocol};
@@ -66,13 +65,22 @@ impl FrontCommand {
 /// The command channel of a front thread.
 pub type CommandSender = UnboundedSender<FrontCommand>;
 
-/// Makes a linearizable read through `front`, and returns whether it has succeeded within `limit`. If so, the member has
-/// applied every write that was acknowledged before the call.
-pub fn read_barrier(front: &CommandSender, limit: Duration) -> bool {
-    let (sender, result) = std::sync::mpsc::channel();
-    // This request is linearizable, but needs no credentials and reads no keys.
-    let _ = front.send(FrontCommand::OwnRequest(PeerRequest::DowngradeEnabled, sender));
-    result.recv_timeout(limit) == Ok(Ok(()))
+/// Lets a background thread make requests of its own member. They need no credentials.
+pub struct OwnRequests(pub CommandSender);
+
+impl OwnRequests {
+    /// Blocks until the request has succeeded, failed or run into the member's request timeout.
+    pub fn call(&self, request: PeerRequest) -> Result<(), Status> {
+        let (sender, result) = std::sync::mpsc::channel();
+        let _ = self.0.send(FrontCommand::OwnRequest(request, sender));
+        result.recv().unwrap_or(Err(error::STOPPED))
+    }
+
+    /// Makes a linearizable read. If it succeeds, the member has applied every write that was acknowledged before.
+    pub fn read_barrier(&self) -> Result<(), Status> {
+        // We only need the wait that precedes this request's answer. It is the cheapest read, since it involves no keys.
+        self.call(PeerRequest::DowngradeEnabled)
+    }
 }
 
 /// Starts a front thread.

@@ -85,7 +85,7 @@ impl Client {
                 && Instant::now() + RETRY_PAUSE < deadline
             {
                 tokio::time::sleep(RETRY_PAUSE).await;
-                // A retry that the deadline cuts short has no reason to report, so we keep the previous one.
+                // If the deadline cuts this retry short, we report the error of the previous attempt.
                 let retried = tokio::time::timeout_at(deadline, try_endpoints()).await;
                 outcome = retried.unwrap_or(outcome);
             }

@@ -298,7 +298,7 @@ impl Scheduler {
         self.retry_pause = (pause * 2)
             .min(RETRY_PAUSE_MAX)
             .min(cx.options.schedule.interval());
-        // The backup may no longer be needed after the pause. Only a listing finds that out, and clears the failure.
+        // List the target again, because the backup may no longer be needed after the pause. That clears the failure.
         self.list_at = cx.now.monotonic;
         cx.outputs.push(Output::Failed(Lane::Backup, error, pause));
         State::Idle {

@@ -33,13 +33,16 @@ pub fn needless_outage(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
     if world.is_replaced {
         return Ok(silent(world).map(|_| excuses::REPLACED).into_iter().collect());
     }
-    match outlasts_patience(world, silent) {
-        Some(at) => Err(format!(
+    if let Some(at) = outlasts_patience(world, silent) {
+        return Err(format!(
             "{} is healthy and has a quorum, but has accepted no write for {PATIENCE} s",
             world.machines[at].name
-        )),
-        None => Ok(BTreeSet::new()),
+        ));
     }
+    for at in healthy {
+        world.machines[at].has_lost_vote = false;
+    }
+    Ok(BTreeSet::new())
 }
 
 /// While the others serve, a member with a full disk or a damaged file either accepts writes or attracts no clients, as
@@ -189,6 +192,7 @@ fn quorum(world: &World) -> Option<Vec<usize>> {
         voters.retain(|name| *name != world.machines[at].name);
     }
     let votes = (world.members().into_iter())
+        .filter(|at| !world.machines[*at].has_lost_vote)
         .filter(|at| can_vote(world, *at) && voters.contains(&world.machines[*at].name));
     let has_quorum = match world.postgres {
         Some(_) => world.database_fault.is_none(),

@@ -166,11 +166,11 @@ pub fn save(world: &mut World, at: usize) {
 fn act(world: &mut World, verb: &str, at: usize) {
     // The empty disk may have taken the member's place by now. As in etcd, the old data then belongs to a removed member or
     // to another cluster. Only --auto-cluster promises to bring a removed member back.
-    if verb == "boot-with-volume"
-        && !world.machines[at].has_volume
-        && !(world.is_auto(at) && world.is_original)
-    {
-        world.doubt(at);
+    if verb == "boot-with-volume" && !world.machines[at].has_volume {
+        match world.is_auto(at) && world.is_original {
+            true => world.machines[at].has_lost_vote |= !world.machines[at].is_in_doubt,
+            false => world.doubt(at),
+        }
     }
     let machine = &mut world.machines[at];
     let data = machine.member.data().display().to_string();

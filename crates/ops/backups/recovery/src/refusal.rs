@@ -93,9 +93,9 @@ pub enum Refusal {
         false => format!("; --revision={revision} accepts the loss of later changes"),
     })]
     DamagedTarget { revision: Revision, has_all: bool },
-    /// `flags` select that state of the backup.
-    #[error("this member went on without the data that the backup has up to {end}")]
-    BackupAhead { end: Point, flags: String },
+    /// `flags` select that state, unless its backups have been deleted.
+    #[error("this member went on without the data that was backed up until {end}")]
+    BackupAhead { end: Point, flags: Option<String> },
 
     // The data of the new member.
     #[error("the data is invalid at {0}")]

@@ -92,6 +92,14 @@ impl Inventory {
             false => format!("--from={}", id.short()),
         }
     }
+
+    /// The flag that selects `end`, the end of a lost history. Returns `None` if no backup of that history is left: a
+    /// lifecycle rule deletes them before the record of the loss, which is younger.
+    pub fn flag_for_lost(&self, end: Point) -> Option<String> {
+        let mut ids = self.catalog.complete().map(|(entry, _)| entry.id);
+        ids.any(|id| id.time <= end.time && id.index <= end.index)
+            .then(|| self.flag_for(end))
+    }
 }
 
 impl Restorer<'_> {
@@ -150,12 +158,14 @@ impl Restorer<'_> {
             }
             let accept = self.archive.location.command("accept-loss");
             let cluster_id = self.archive.cluster_id;
+            let later = inventory.flag_for(newest);
+            let choice = match inventory.flag_for_lost(rival) {
+                Some(earlier) => format!("{earlier} selects that data, and {later}"),
+                None => format!("Its backups have been deleted. {later} selects"),
+            };
             return Err(Error::Settings(format!(
-                "the target has two histories of this cluster, because a member went on without the data of {rival}. \
-                 {} selects that data, and {} the later history, at revision {}. To always use the later \
-                 one, run '{accept} --cluster-id={cluster_id:x}'",
-                self.inventory.flag_for(rival),
-                self.inventory.flag_for(newest),
+                "this cluster has two histories, because a member went on without the data of {rival}. {choice} the \
+                 later history, at revision {}. To always use the later one, run '{accept} --cluster-id={cluster_id:x}'",
                 newest.revision
             )));
         }

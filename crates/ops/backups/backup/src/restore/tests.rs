@@ -805,6 +805,25 @@ fn a_recorded_loss_protects_a_history_that_has_been_overtaken() {
     assert!(inventory.preserves_history(plan[0].0) && inventory.open_losses().is_empty());
 }
 
+#[test]
+fn a_lost_history_is_only_offered_while_it_has_a_backup() {
+    let (mut old, mut new) = (Run::new(0), Run::new(2));
+    old.back_up(10, true);
+    let inventory = old.archive.inventory().unwrap();
+    let loss = Loss {
+        end: inventory.newest().unwrap(),
+        cluster_id: 7,
+        was_emptied: false,
+        is_accepted: false,
+    };
+    old.archive.record_loss(loss).unwrap();
+    new.archive.location = old.archive.location.clone();
+    new.back_up(30, true);
+    new.refuses(&Moment::Latest, "selects that data");
+    old.archive.delete(&inventory.catalog.entries[0]).unwrap();
+    new.refuses(&Moment::Latest, "Its backups have been deleted");
+}
+
 impl Run {
     /// Takes a backup of `step` on a machine whose clock is `skew` seconds ahead.
     fn back_up_skewed(&mut self, step: usize, skew: i64, is_scheduled: bool) {

@@ -186,8 +186,12 @@ impl Recovery<'_> {
                 end.revision
             ),
             Refusal::BackupAhead { flags, .. } => format!(
-                "if a volume wasn't mounted, mount it and start the member. Otherwise, add {flags} to this command, which \
-                 restores the backup and gives up the writes made since. Only if you no longer need the old data, {}",
+                "if a volume wasn't mounted, mount it and start the member. Otherwise, {}. Only if you no longer need the \
+                 old data, {}",
+                match flags {
+                    Some(flags) => format!("add {flags} to this command, which restores the backup and gives up the writes made since"),
+                    None => "look for another member or a snapshot that has that data".to_owned(),
+                },
                 match self.seen.plan() {
                     Ok(_) => format!("accept the loss with \"{}\", and repeat this command", self.accept_loss_command()),
                     Err(_) => "the member can go on as it is".to_owned(),

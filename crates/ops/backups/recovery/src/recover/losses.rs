@@ -15,8 +15,8 @@ const EMPTY_REVISION: Revision = Revision(1);
 /// Data that only the backup target may still have.
 pub(super) struct Lost {
     loss: Loss,
-    /// The flags that select its end.
-    flags: String,
+    /// The flags that select its end, unless its backups have been deleted.
+    flags: Option<String>,
 }
 
 /// How the WAL's entry at some index compares with the archived entry.
@@ -38,12 +38,15 @@ impl Recovery<'_> {
             .filter(|loss| loss.end.revision > EMPTY_REVISION && !inventory.continues(loss.end))
         {
             let flags = match ClusterId(loss.cluster_id) == cluster_id {
-                true => inventory.flag_for(loss.end),
-                false => format!("--cluster-id={:x} --at=latest", loss.cluster_id),
+                true => inventory.flag_for_lost(loss.end),
+                false => Some(format!("--cluster-id={:x} --at=latest", loss.cluster_id)),
             };
-            let remedy = match self.has_end_of(&loss) {
-                true => "This member still has that data, and perhaps more.".to_owned(),
-                false => format!("{flags} restores that state."),
+            let remedy = match &flags {
+                _ if self.has_end_of(&loss) => {
+                    "This member still has that data, and perhaps more.".to_owned()
+                }
+                Some(flags) => format!("{flags} restores that state."),
+                None => "Its backups have been deleted.".to_owned(),
             };
             self.show(
                 "Warning",

@@ -451,15 +451,62 @@ fn a_member_of_three_is_repaired_from_backups_that_have_gone_on_without_it() {
     cluster.stop(2, Stop::Term);
     cluster.put(0, "missed");
     wait_for_archive(&cluster, &target, "missed");
-    damage(&cluster, 2);
+    repair_from_backups(&mut cluster, &target);
+}
+
+#[test]
+fn a_repair_finds_its_witness_in_the_middle_of_a_log_file() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-mid-file", 3, true);
+    // A file in the place of the target delays the only backup until the last entry is a new leader's empty one.
+    let path = cluster.members[0].dir.join("target");
+    fs::write(&path, "").expect("written");
+    let target = format!("--backup-target={}", path.display());
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &[&target, "--backup-log-interval=1h"]);
+    cluster.wait(0);
+    [1, 0].into_iter().for_each(|at| cluster.make_leader(at));
+    fs::remove_file(&path).expect("removed");
+    fs::create_dir(&path).expect("a target");
+    wait_for_log(&mut cluster, 0, "started the log archive");
+    cluster.put(0, "late");
+    cluster.ctl_until_success(2, &["get", "late"]);
+    cluster.stop(2, Stop::Term);
+    cluster.put(0, "missed");
+    // The stop uploads both writes in one file.
+    cluster.restart(0, Stop::Term);
+    wait_for_archive(&cluster, &target, "missed");
+    repair_from_backups(&mut cluster, &target);
+}
+
+#[test]
+fn a_repair_from_the_backups_ignores_entries_that_were_never_committed() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-uncommitted", 3, true);
+    let target = start_backups(&mut cluster, &[]);
+    cluster.make_leader(2);
+    cluster.put(2, "committed");
+    (0..2).for_each(|at| cluster.server(at).signal("STOP"));
+    cluster.try_ctl(2, &["put", "uncommitted", "", "--command-timeout=2s"], "");
+    (0..3).for_each(|at| cluster.stop(at, Stop::Kill));
+    cluster.spawn(0, &[&target, "--backup-log-interval=1s"]);
+    cluster.spawn(1, &[]);
+    cluster.ctl_until_success(0, &["put", "missed", ""]);
+    wait_for_archive(&cluster, &target, "missed");
+    repair_from_backups(&mut cluster, &target);
+}
+
+/// Damages m2, which has stopped before the key "missed" was written, and repairs it by hand.
+fn repair_from_backups(cluster: &mut Cluster, target: &str) {
+    damage(cluster, 2);
     let data_dir = format!("--data-dir={}", cluster.members[2].data().display());
     let urls = format!("--initial-advertise-peer-urls={}", cluster.peer(2));
     let list = cluster.initial(&cluster.all());
-    let repair = ["repair", "--", "--name=m2", &data_dir, &urls, &list, &target];
-    let (is_done, text) = run(&harness.mainstay, &repair);
+    let repair = ["repair", "--", "--name=m2", &data_dir, &urls, &list, target];
+    let (is_done, text) = run(&cluster.harness.mainstay, &repair);
     assert!(is_done && text.contains("the backups"), "{text}");
     cluster.spawn(2, &[]);
-    assert_serves_the_value(&cluster, 2);
+    assert_serves_the_value(cluster, 2);
     assert!(cluster.ctl(2, &["get", "missed"]).contains("missed"));
 }
 

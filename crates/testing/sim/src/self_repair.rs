@@ -115,7 +115,7 @@ impl Sources for Peers<'_> {
         Ok(path)
     }
 
-    fn newest_backup(&mut self, _: LogIndex) -> Result<Option<Witness>, Obstacle> {
+    fn newest_backup(&mut self, _: LogIndex) -> Result<Option<LogIndex>, Obstacle> {
         Ok(None)
     }
 

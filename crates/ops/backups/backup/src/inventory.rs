@@ -34,6 +34,8 @@ pub struct Inventory {
     /// The result of [`Archive::losses`].
     pub losses: Vec<Loss>,
     cluster_id: u64,
+    /// The entry at which [`Inventory::truncate`] has cut the target off.
+    last: Option<LogIndex>,
 }
 
 /// A restorable stretch of history: a run of log files without a gap, and the backups from which they can be replayed.
@@ -106,6 +108,7 @@ impl Archive {
             heartbeat,
             losses: self.losses()?,
             cluster_id: self.cluster_id,
+            last: None,
         };
         let given_up = inventory
             .catalog
@@ -156,11 +159,16 @@ impl Archive {
 }
 
 impl Inventory {
-    /// Forgets the backups and the log files that end after the entry `last`. The target itself isn't changed.
+    /// Forgets everything after the entry `last`. The target itself isn't changed.
+    ///
+    /// A span may then end in the middle of a log file. Its end has no fingerprint in that case, and the revision and the
+    /// time are only upper bounds, because all three come from the file's name.
     pub fn truncate(&mut self, last: LogIndex) {
+        let is_needed = |file: &LogFile| file.from.index < last || file.to.index <= last;
         self.catalog.entries.retain(|entry| entry.id.index <= last);
-        self.files.retain(|file| file.to.index <= last);
-        self.lost.retain(|file| file.to.index <= last);
+        self.files.retain(is_needed);
+        self.lost.retain(is_needed);
+        self.last = Some(last);
     }
 
     /// The spans, oldest first.
@@ -266,6 +274,14 @@ impl Inventory {
             }
         }
         bases.sort_by_key(|(point, _)| *point);
+        let to = match self.last {
+            Some(index) if index < to.index => Point {
+                index,
+                fingerprint: 0,
+                ..to
+            },
+            _ => to,
+        };
         Some(Span {
             from: bases.first()?.0,
             to: to.max(bases.last()?.0),

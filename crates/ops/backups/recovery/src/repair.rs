@@ -98,9 +98,9 @@ pub trait Sources {
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle>;
     /// Gets a copy of that member's data file.
     fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle>;
-    /// The last entry in the backups, or `None` if there are none. Files that end after the entry `last` don't count.
-    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<Witness>, Obstacle>;
-    /// Restores the newest state that is intact in those same files, and returns it with its last entry.
+    /// The newest entry up to `last` at which a restore from the backups can end, or `None` if there is none.
+    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<LogIndex>, Obstacle>;
+    /// Restores the newest intact state up to the entry `last`, and returns it with its last entry.
     fn restore(&mut self, last: LogIndex) -> Result<(PathBuf, Witness), Obstacle>;
 }
 
@@ -308,12 +308,8 @@ fn inventory(archive: &Archive, last: LogIndex) -> Result<Inventory, backup::Err
 }
 
 /// Implements [`Sources::newest_backup`] for a real target.
-pub fn newest_backup(archive: &Archive, last: LogIndex) -> Result<Option<Witness>, Obstacle> {
-    Ok(inventory(archive, last)?.newest().map(|end| Witness {
-        index: end.index,
-        fingerprint: end.fingerprint,
-        term: None,
-    }))
+pub fn newest_backup(archive: &Archive, last: LogIndex) -> Result<Option<LogIndex>, Obstacle> {
+    Ok(inventory(archive, last)?.newest().map(|end| end.index))
 }
 
 /// Implements [`Sources::restore`] for a real target, by writing the data file to `path`. See [`Restorer`] for the other
@@ -491,7 +487,7 @@ impl<'a> Repair<'a> {
         let is_only_voter = self.is_only_voter();
         let archived = || -> Result<LogIndex, Obstacle> {
             let newest = if is_only_voter { newest_backup()? } else { None };
-            Ok(newest.map_or(LogIndex::ZERO, |end| end.index))
+            Ok(newest.unwrap_or(LogIndex::ZERO))
         };
         let Some(lost) = self.dirs.lost_entries(self.applied, archived)? else {
             return Ok(());
@@ -608,32 +604,39 @@ impl<'a> Repair<'a> {
         })
     }
 
+    /// Restores the backups up to a witness in our WAL, which proves that they are of our own history.
     fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
-        let last = self.newest_confirmed(sources)?;
-        // If that state is damaged, we get an older one, which may be from another history.
+        // Other voters go on archiving while we are away. Without any, newer entries are writes that we have lost.
+        if self.is_only_voter() && sources.newest_backup(LogIndex::MAX)? > Some(self.last.0) {
+            return Err(Obstacle::lasting("the WAL doesn't continue them"));
+        }
+        // The cluster may have replaced our entries beyond the commit index, so those are the second choice.
+        let last = match self.newest_restorable_witness(sources, self.commit_index())? {
+            None => self.newest_restorable_witness(sources, self.last.0)?,
+            committed => committed,
+        };
+        let last = last.ok_or_else(|| Obstacle::lasting("there are none that the WAL continues"))?;
         let (copy, end) = sources.restore(last)?;
         self.confirm_backup(end).inspect_err(|_| self.remove(&copy))?;
         self.prepare(&copy, Checksums::Optional)?;
         Ok(copy)
     }
 
-    /// How far we can restore from the backups. Our WAL must have the last restored entry, to prove that the backups are
-    /// of our own history.
-    fn newest_confirmed(&self, sources: &mut dyn Sources) -> Result<LogIndex, Obstacle> {
-        // Other voters go on archiving while we are away.
-        let mut last = if self.is_only_voter() {
-            LogIndex::MAX
-        } else {
-            self.last.0
-        };
-        while let Some(end) = sources.newest_backup(last)? {
-            match witness(&self.dirs.disk, &self.dirs.wal_dir(), self.last, end.index)? {
-                // A log file often ends with a new leader's empty entry, which proves nothing.
-                Some(ours) if ours.index < end.index && end.index <= self.last.0 => last = ours.index,
-                _ => return self.confirm_backup(end).map(|()| end.index),
+    /// The index of our newest witness up to the entry `last` at which a restore can end.
+    fn newest_restorable_witness(
+        &self,
+        sources: &mut dyn Sources,
+        mut last: LogIndex,
+    ) -> Result<Option<LogIndex>, Obstacle> {
+        while let Some(end) = sources.newest_backup(last)?
+            && let Some(ours) = witness(&self.dirs.disk, &self.dirs.wal_dir(), self.last, end)?
+        {
+            if ours.index == end {
+                return Ok(Some(end));
             }
+            last = ours.index;
         }
-        Err(Obstacle::lasting("there are none that the WAL continues"))
+        Ok(None)
     }
 
     /// Like [`Repair::confirm`], except that we don't wait for backups to catch up.

@@ -534,7 +534,7 @@ impl Sources for Others<'_> {
         }
     }
 
-    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<Witness>, Obstacle> {
+    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<LogIndex>, Obstacle> {
         let Some(backups) = self.backups else {
             return Ok(None);
         };

@@ -112,7 +112,7 @@ impl Sources for Backups<'_> {
         unreachable!("no member has made an offer")
     }
 
-    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<Witness>, Obstacle> {
+    fn newest_backup(&mut self, last: LogIndex) -> Result<Option<LogIndex>, Obstacle> {
         match self.archive()? {
             Some(archive) => repair::newest_backup(&archive, last),
             None => Ok(None),

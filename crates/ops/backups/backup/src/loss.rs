@@ -35,11 +35,7 @@ impl Loss {
 
     /// Whether this loss is accepted, and includes the state at `point`.
     pub fn excuses(&self, cluster_id: u64, point: Point) -> bool {
-        // Times in the log archive are rounded up, whereas those of backups are rounded down.
-        self.is_accepted
-            && self.cluster_id == cluster_id
-            && point.time <= self.end.time + 1
-            && point.index <= self.end.index
+        self.is_accepted && self.cluster_id == cluster_id && point.leads_to(self.end)
     }
 
     fn name(&self) -> String {

@@ -32,6 +32,12 @@ impl Point {
         })
     }
 
+    /// Whether this state belongs to the history that ends at `end`, judging by the index and the time.
+    pub(crate) fn leads_to(&self, end: Point) -> bool {
+        // Times in the log archive are rounded up, whereas those of backups are rounded down.
+        self.time <= end.time + 1 && self.index <= end.index
+    }
+
     pub(crate) fn name(&self) -> String {
         let time = compact_time(self.time);
         format!(

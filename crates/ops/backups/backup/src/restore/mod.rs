@@ -93,11 +93,14 @@ impl Inventory {
         }
     }
 
-    /// The flag that selects `end`, the end of a lost history. Returns `None` if no backup of that history is left: a
-    /// lifecycle rule deletes them before the record of the loss, which is younger.
+    /// The flag that selects `end`, the end of a lost history, or `None` if no backup of that history is left.
+    ///
+    /// That happens in a bucket whose lifecycle rule deletes old files. The record of the loss is younger than the
+    /// backups, so it outlives them.
     pub fn flag_for_lost(&self, end: Point) -> Option<String> {
-        let mut ids = self.catalog.complete().map(|(entry, _)| entry.id);
-        ids.any(|id| id.time <= end.time && id.index <= end.index)
+        let mut backups = self.catalog.complete();
+        backups
+            .any(|(entry, _)| entry.point().leads_to(end))
             .then(|| self.flag_for(end))
     }
 }
@@ -161,7 +164,7 @@ impl Restorer<'_> {
             let later = inventory.flag_for(newest);
             let choice = match inventory.flag_for_lost(rival) {
                 Some(earlier) => format!("{earlier} selects that data, and {later}"),
-                None => format!("Its backups have been deleted. {later} selects"),
+                None => format!("The backups of that data have been deleted. {later} selects"),
             };
             return Err(Error::Settings(format!(
                 "this cluster has two histories, because a member went on without the data of {rival}. {choice} the \

@@ -806,6 +806,32 @@ fn a_recorded_loss_protects_a_history_that_has_been_overtaken() {
 }
 
 #[test]
+fn a_truncated_inventory_can_end_at_any_entry() {
+    let (run, ..) = Run::standard(1);
+    for entry in &run.entries[run.steps[0].0.index.0 as usize - 1..] {
+        let mut inventory = run.archive.inventory().unwrap();
+        inventory.truncate(entry.index);
+        assert_eq!(inventory.newest().unwrap().index, entry.index);
+        let restored = run.read(|restorer| {
+            let inventory = &inventory;
+            Restorer {
+                inventory,
+                ..*restorer
+            }
+            .restore(&Moment::Latest)
+        });
+        let restored = restored.unwrap();
+        assert_eq!(
+            (restored.point().index, restored.fingerprint),
+            (entry.index, fingerprint(entry))
+        );
+        if let Some((_, model)) = run.steps.iter().find(|(point, _)| point.index == entry.index) {
+            assert_eq!(&Model::of(restored.snapshot), model);
+        }
+    }
+}
+
+#[test]
 fn a_lost_history_is_only_offered_while_it_has_a_backup() {
     let (mut old, mut new) = (Run::new(0), Run::new(2));
     old.back_up(10, true);
@@ -821,7 +847,7 @@ fn a_lost_history_is_only_offered_while_it_has_a_backup() {
     new.back_up(30, true);
     new.refuses(&Moment::Latest, "selects that data");
     old.archive.delete(&inventory.catalog.entries[0]).unwrap();
-    new.refuses(&Moment::Latest, "Its backups have been deleted");
+    new.refuses(&Moment::Latest, "The backups of that data have been deleted");
 }
 
 impl Run {

@@ -1,7 +1,7 @@
 //! Notices that the cluster went on without data that its backups still have, usually after a start on an empty volume.
 //! The member's files are then intact and newer than the backups, but they are hardly what the operator wants to save.
 
-use backup::{Inventory, Loss, Point};
+use backup::{Archive, Inventory, Loss, Point};
 use types::{ClusterId, Revision};
 
 use super::{Goal, Recovery};
@@ -27,26 +27,29 @@ enum WalEntry {
 }
 
 impl Recovery<'_> {
-    /// Shows and remembers the losses that nobody has accepted. `inventory` is that of the cluster with this ID.
-    pub(super) fn note_losses(&mut self, cluster_id: ClusterId, inventory: &Inventory) {
+    /// Shows and remembers the losses that nobody has accepted. `inventory` is that of `archive`.
+    pub(super) fn note_losses(&mut self, archive: &Archive, inventory: &Inventory) {
         let mut losses = inventory.open_losses();
         if losses.is_empty() {
-            losses.extend(self.unrecorded_loss(cluster_id, inventory));
+            losses.extend(self.unrecorded_loss(ClusterId(archive.cluster_id), inventory));
         }
         for loss in losses
             .into_iter()
             .filter(|loss| loss.end.revision > EMPTY_REVISION && !inventory.continues(loss.end))
         {
-            let flags = match ClusterId(loss.cluster_id) == cluster_id {
-                true => inventory.flag_for_lost(loss.end),
-                false => Some(format!("--cluster-id={:x} --at=latest", loss.cluster_id)),
+            let flags = if loss.cluster_id == archive.cluster_id {
+                inventory.flag_for_lost(loss.end)
+            } else {
+                let other = archive.location.archive(loss.cluster_id).inventory();
+                let is_deleted = other.is_ok_and(|other| other.flag_for_lost(loss.end).is_none());
+                (!is_deleted).then(|| format!("--cluster-id={:x} --at=latest", loss.cluster_id))
             };
             let remedy = match &flags {
                 _ if self.has_end_of(&loss) => {
                     "This member still has that data, and perhaps more.".to_owned()
                 }
                 Some(flags) => format!("{flags} restores that state."),
-                None => "Its backups have been deleted.".to_owned(),
+                None => "The backups of that data have been deleted.".to_owned(),
             };
             self.show(
                 "Warning",
@@ -84,7 +87,7 @@ impl Recovery<'_> {
             && let Ok(Some(archive)) = self.open_archive()
             && let Ok(inventory) = archive.inventory()
         {
-            self.note_losses(ClusterId(archive.cluster_id), &inventory);
+            self.note_losses(&archive, &inventory);
         }
     }
 

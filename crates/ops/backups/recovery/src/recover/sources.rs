@@ -169,7 +169,7 @@ impl Recovery<'_> {
                 "The old cluster has reached {end}, but the target lacks files to restore that. 'mainstay backup list' shows the gap."
             ));
         }
-        self.note_losses(cluster_id, &inventory);
+        self.note_losses(&archive, &inventory);
         self.sources.heartbeat.clone_from(&inventory.heartbeat);
         self.seen.restored_id = Some(cluster_id);
         self.read_replacements(&archive)?;

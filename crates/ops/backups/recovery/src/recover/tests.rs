@@ -614,6 +614,32 @@ fn a_loss_is_named_and_the_operator_decides_whether_it_is_accepted() {
 }
 
 #[test]
+fn the_lost_data_of_an_earlier_cluster_is_only_offered_while_it_has_a_backup() {
+    let mut rig = Rig::member(&[Peer::Leads(9), Peer::Stopped]).backup(2, 20);
+    rig.options.is_dry_run = true;
+    let archive = rig.archive();
+    let loss = Loss {
+        end: archive.inventory().unwrap().newest().unwrap(),
+        cluster_id: 0xab,
+        was_emptied: true,
+        is_accepted: false,
+    };
+    archive.record_loss(loss).unwrap();
+    let told = rig.run();
+    assert!(told.findings.contains("have been deleted"), "{told:?}");
+
+    let db = rig.write_data_file(&rig.path("earlier"), 2, 20);
+    let mut draft = Draft::take(&DataFile(db), rig.dir.path(), &|_, _, _| ()).unwrap();
+    draft.time = loss.end.time;
+    let earlier = archive.location.archive(loss.cluster_id);
+    earlier
+        .store(&draft, &StoreOptions::default(), &|_, _, _| ())
+        .unwrap();
+    let told = rig.run();
+    assert!(told.findings.contains("--cluster-id=ab --at=latest"), "{told:?}");
+}
+
+#[test]
 fn no_data_is_given_up_for_another_cluster_without_a_confirmation() {
     let rig = Rig::member(&[Peer::Foreign, Peer::Stopped]);
     let told = rig.run();

@@ -355,7 +355,7 @@ pub(super) fn accept_loss(backups: &Backups<'_>) -> Result<(), Failure> {
         backups.archive.record_loss(loss.accepted())?;
         values.push(json!({"time": format_time(loss.end.time), "revision": loss.end.revision}));
         lines.push(format!(
-            "Accepted the loss of the history that ends at {}. Its backups are kept.",
+            "Accepted the loss of the history that ends at {}. This deletes none of its backups.",
             loss.end
         ));
     }

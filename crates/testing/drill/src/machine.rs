@@ -49,10 +49,10 @@ pub struct Machine {
     pub has_copied_target: bool,
     /// See `service.rs`.
     pub is_in_doubt: bool,
-    /// Whether its data is that of a removed member. It has to join again, which needs a quorum of the others.
-    pub has_lost_vote: bool,
     /// Whether a damaged value is the only reason for that doubt, so that the member still has to vote.
     pub is_only_damaged: bool,
+    /// Whether its data is that of a removed member. It has to join again, which needs a quorum of the others.
+    pub has_lost_vote: bool,
     pub has_target: bool,
     /// Whether the operator has restored or copied data onto it since it last lost its volume.
     pub has_foreign_data: bool,
@@ -124,8 +124,8 @@ impl Machine {
             copied_name: None,
             has_copied_target: false,
             is_in_doubt: false,
-            has_lost_vote: false,
             is_only_damaged: false,
+            has_lost_vote: false,
             has_target: true,
             has_foreign_data: false,
             is_recovered: false,

@@ -74,7 +74,7 @@ pub(super) async fn cluster(
     if let Some(member) = silent {
         installed::note_if_unlisted(&mut cluster, member);
     }
-    installed::note_local_facts(&mut cluster, member.clone());
+    installed::note_local_facts(&mut cluster, member.as_ref());
     Ok((context, cluster))
 }
 

@@ -219,19 +219,20 @@ pub(super) fn describes(local: &Installation, member: &doctor::Member) -> bool {
         && config.data_dir.join("member").try_exists().unwrap_or(true)
 }
 
-/// Adds the facts that only the installed member's files reveal. `known` saves us a search for that member.
-pub(super) fn note_local_facts(cluster: &mut Cluster, known: Option<Installation>) {
+/// Adds the facts that only the installed member's files reveal. Searches for that member, unless the
+/// caller has already found it and passes it as `known`.
+pub(super) fn note_local_facts(cluster: &mut Cluster, known: Option<&Installation>) {
     if cluster.members.iter().all(|it| it.is_up() && it.host.is_some()) {
         return;
     }
-    let Some(local) = known.or_else(|| find_quietly().ok()) else {
+    let Some(local) = known.cloned().or_else(|| find_quietly().ok()) else {
         return;
     };
     let config = &local.config;
     let texts = |urls: &[config::Url]| urls.iter().map(ToString::to_string).collect();
     for member in &mut cluster.members {
         if !member.is_up() {
-            // A member leaves a marker when it stops because the others have lost data that it still has.
+            // If a member stops because the others have lost data that it still has, it records that in its data directory.
             member.has_diverged =
                 is_installed(member, config) && recovery::check::has_met_other_history(&config.data_dir);
         } else if member.host.is_none() && describes(&local, member) {

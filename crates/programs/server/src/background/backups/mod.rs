@@ -50,7 +50,8 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Lets backups begin. Each needs a linearizable read, but the front threads start after the backup threads.
+    /// Lets backups begin, by giving them a way to make the linearizable read that precedes each one. [`start`] can't
+    /// take it as an argument, because the front threads, which serve that read, don't exist yet.
     pub fn enable(&self, requests: OwnRequests) {
         self.common.source.requests.get_or_init(|| requests);
     }

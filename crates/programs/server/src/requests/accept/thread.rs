@@ -69,7 +69,8 @@ pub type CommandSender = UnboundedSender<FrontCommand>;
 pub struct OwnRequests(pub CommandSender);
 
 impl OwnRequests {
-    /// Blocks until the request has succeeded, failed or run into the member's request timeout.
+    /// Blocks until the front thread has answered or stopped. There is no time limit besides the request's own, and
+    /// `HashKv` has none.
     pub fn call(&self, request: PeerRequest) -> Result<(), Status> {
         let (sender, result) = std::sync::mpsc::channel();
         let _ = self.0.send(FrontCommand::OwnRequest(request, sender));

@@ -53,7 +53,7 @@ pub struct Options {
     /// Only list the steps, and say which of them have passed
     #[arg(long, conflicts_with = "prepare")]
     list: bool,
-    /// Steps such as `etcd/member`, or groups such as `etcd`; all of them by default
+    /// Steps such as `etcd/member`, or groups such as `etcd`, in the order in which to start them; all by default
     names: Vec<String>,
 }
 

@@ -89,7 +89,8 @@ impl Step {
     }
 }
 
-/// The steps of a run, in the order of the table. A step's full name selects it even if it belongs to another run.
+/// The steps of a run, in the order of `names`, and otherwise in that of the table. A step's full name selects it even
+/// if it belongs to another run.
 pub fn select<'a>(table: &'a [Step], run: Run, names: &[String]) -> Result<Vec<&'a Step>, String> {
     let matches = |step: &Step, name: &str| step.name == name || step.group() == name && step.is_part_of(run);
     if let Some(name) = names
@@ -104,5 +105,7 @@ pub fn select<'a>(table: &'a [Step], run: Run, names: &[String]) -> Result<Vec<&
         [] => step.is_part_of(run),
         _ => names.iter().any(|name| matches(step, name)),
     };
-    Ok(table.iter().filter(is_selected).collect())
+    let mut steps = Vec::from_iter(table.iter().filter(is_selected));
+    steps.sort_by_key(|step| names.iter().position(|name| matches(step, name)));
+    Ok(steps)
 }

@@ -287,7 +287,7 @@ fn names_select_steps_and_groups() {
         (Run::Usual, "", Some("a/usual")),
         (Run::Release, "", Some("a/usual b/long")),
         (Run::Usual, "a", Some("a/usual")),
-        (Run::Usual, "b/long a/ci", Some("a/ci b/long")),
+        (Run::Usual, "b/long a/ci", Some("b/long a/ci")),
         (Run::Usual, "a b", None),
         (Run::Usual, "usual", None),
     ] {

@@ -9,6 +9,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 
+use state_machine::Member;
 use types::{ClusterId, LogIndex, MemberId, Revision, Term};
 
 use crate::local::{Files, Local};
@@ -198,11 +199,13 @@ impl Situation {
             }
         }
         let voters = || self.members.iter().filter(|member| !member.is_learner);
+        // A machine that runs a copy of another member's data adds no vote.
         let running_voters = voters().filter(|voter| running.contains(label(voter).as_str()));
+        let votes = BTreeSet::from_iter(running_voters.map(|voter| self.id_in_place_of(voter)));
         if any_leader {
             self.check_leader()?;
             Err(Refusal::HasLeader)
-        } else if quorum::is_majority(running_voters.count(), voters().count()) {
+        } else if quorum::is_majority(votes.len(), voters().count()) {
             Err(Refusal::HasQuorum)
         } else if let Some(url) = unclear {
             Err(Refusal::Unclear(url))
@@ -215,6 +218,16 @@ impl Situation {
         } else {
             Ok(())
         }
+    }
+
+    /// The ID that has responded at the URLs of `member`, or else its own.
+    fn id_in_place_of(&self, member: &Member) -> MemberId {
+        let mut probes = self.probes.iter().filter(|probe| probe.member == label(member));
+        let found = probes.find_map(|probe| match probe.response {
+            Response::Member { member_id, .. } => member_id,
+            Response::None(_) | Response::Unclear(_) => None,
+        });
+        found.unwrap_or(member.id)
     }
 
     /// Whether the operator has explicitly asked for a copy.

@@ -319,9 +319,12 @@ fn the_url_of_an_old_member_cannot_be_declared_unrelated() {
 
 #[test]
 fn only_running_voters_make_a_quorum() {
-    for (is_learner, expected) in [
-        (false, Refusal::HasQuorum),
-        (true, Refusal::Running("1, 2".into())),
+    // The members 1 and 2 respond. Each row says whether 2 is a learner, and which IDs their URLs report.
+    for (is_learner, ids, expected) in [
+        (false, [None, None], Refusal::HasQuorum),
+        (true, [None, None], Refusal::Running("1, 2".into())),
+        (false, [Some(2), Some(1)], Refusal::HasQuorum),
+        (false, [Some(1), Some(1)], Refusal::Running("1, 2".into())),
     ] {
         let mut seen = Situation::default();
         for id in 1..=3 {
@@ -331,17 +334,17 @@ fn only_running_voters_make_a_quorum() {
                 ..Default::default()
             });
         }
-        let response = Response::Member {
-            revision: None,
-            cluster_id: None,
-            member_id: None,
-            has_leader: false,
-        };
-        seen.probes.extend(["1", "2"].map(|member| Probe {
-            member: member.into(),
-            url: String::new(),
-            response: response.clone(),
-        }));
+        seen.probes
+            .extend(["1", "2"].into_iter().zip(ids).map(|(member, id)| Probe {
+                member: member.into(),
+                url: String::new(),
+                response: Response::Member {
+                    revision: None,
+                    cluster_id: None,
+                    member_id: id.map(MemberId),
+                    has_leader: false,
+                },
+            }));
         assert_eq!(seen.check_stopped(), Err(expected));
     }
 }

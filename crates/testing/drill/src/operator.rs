@@ -108,11 +108,12 @@ pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
         for step in steps.lines().skip(2) {
             let line = format!("timeout 8 env {step}");
             let (_, mut settings) = world.run(at, &line);
-            if let Some(update) = commands_in(&settings)
+            // It only suggests a removal for a learner that has lost its data, as this one just has.
+            if let Some(first) = commands_in(&settings)
                 .iter()
-                .find(|command| command.contains("member update"))
+                .find(|command| command.contains("member update") || command.contains("member remove"))
             {
-                settings = world.run(at, &format!("{update}; {line}")).1;
+                settings = world.run(at, &format!("{first}; {line}")).1;
             }
             take_member_list(world, at, &settings);
         }

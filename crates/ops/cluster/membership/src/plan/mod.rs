@@ -308,6 +308,14 @@ impl Replacement {
             self.old.and_then(|id| cluster.member(id)),
             self.successor(cluster),
         ) {
+            // It can't start again under that ID without its data, and only the operator knows whether it still has it.
+            (_, Some(new)) if new.is_learner && new.has_started() && new.is_down() => Step::Wait(format!(
+                "{}; it may still be receiving the data. If it has lost its data instead, remove it and repeat this \
+                 command with --resume: {} member remove {:x}",
+                new.condition(),
+                cluster.program,
+                new.id
+            )),
             (None, None) => add(cluster, urls),
             (None, Some(new)) => promote(cluster, new.id),
             (Some(old), None) if old.is_down() => remove_lost(cluster, old),

@@ -195,6 +195,7 @@ fn a_replacement_continues_from_each_state() {
         // The new member reuses the old member's name and URL.
         ("p q r:d", "r", "Remove(3)"),
         ("p q r:ld", "r", "Wait receiving"),
+        ("p q r:ld", "r", "Wait member remove 3"),
         ("p q r:l", "r", "Promote(3)"),
         ("p q r", "r", "Done(3)"),
         ("p q r:u", "r", "Wait stop it"),
@@ -206,6 +207,7 @@ fn a_replacement_continues_from_each_state() {
         ("p q r:o", "r", "Wait stop it"),
         ("p q:d r", "x", "Wait that member first"),
         ("p q r x:l", "x", "Promote(4)"),
+        ("p q r x:ld", "x", "Wait member remove 4"),
         // The old member stops during the move.
         ("p q r:d @x:ln", "x", "Wait has not started"),
         ("p q r:d x:l", "x", "Remove(3)"),

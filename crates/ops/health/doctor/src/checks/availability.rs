@@ -214,21 +214,15 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
 }
 
 /// Another member that has moved to the peer URLs of `member`.
-fn usurper_of<'a>(cluster: &'a Cluster, member: &Member) -> Option<&'a Member> {
+pub(super) fn usurper_of<'a>(cluster: &'a Cluster, member: &Member) -> Option<&'a Member> {
     let mut others = cluster.members.iter();
     others.find(|other| other.moved_to() == Some(&member.peer_urls))
 }
 
-/// Says what to do if a member doesn't come back to a cluster that has a quorum.
-fn with_replacement(finding: Finding, cluster: &Cluster, member: &Member) -> Finding {
+/// Says how to give the peer URLs of `member` to the member that has taken over its machine.
+pub(super) fn with_handover(finding: Finding, member: &Member, usurper: &Member) -> Finding {
     let urls = quoted(&member.peer_urls.join(","));
-    if member.silence == Silence::Replaced {
-        finding.run(
-            "mainstay recover --dry-run",
-            "on its machine, to compare the two clusters. It changes nothing. See docs/runbooks/split.md",
-        )
-    } else if let Some(usurper) = usurper_of(cluster, member) {
-        finding
+    finding
             .advise(format!(
                 "Its machine is running on the data of the member {:x}, which has probably been copied there. Unless \
                  you can put the right data directory back, let that member keep the machine:",
@@ -239,6 +233,17 @@ fn with_replacement(finding: Finding, cluster: &Cluster, member: &Member) -> Fin
                 format!("etcdctl member update {:x} --peer-urls={urls}", usurper.id),
                 "after which a new member can join at the old address",
             )
+}
+
+/// Says what to do if a member doesn't come back to a cluster that has a quorum.
+fn with_replacement(finding: Finding, cluster: &Cluster, member: &Member) -> Finding {
+    if member.silence == Silence::Replaced {
+        finding.run(
+            "mainstay recover --dry-run",
+            "on its machine, to compare the two clusters. It changes nothing. See docs/runbooks/split.md",
+        )
+    } else if let Some(usurper) = usurper_of(cluster, member) {
+        with_handover(finding, member, usurper)
     } else if member.is_learner {
         finding
             .advise("If it won't start, run 'mainstay recover --dry-run' on its machine.")
@@ -252,6 +257,7 @@ fn with_replacement(finding: Finding, cluster: &Cluster, member: &Member) -> Fin
              files but won't start, run 'mainstay recover --dry-run' there.",
         )
     } else {
+        let urls = quoted(&member.peer_urls.join(","));
         finding.run(
             format!("etcdctl member replace {:x} --peer-urls={urls}", member.id),
             "if its data is lost. If it still has files, run 'mainstay recover --dry-run' there first. See \

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::{LogIndex, Revision};
 
+use super::availability::{usurper_of, with_handover};
 use super::{Check, each};
 use crate::facts::{Cluster, DIFFERING_KEYS_MAX, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
@@ -135,13 +136,14 @@ pub(super) const UNSTARTED: Check = Check {
                 "The member at {} was added but has never started, which can block further membership changes.",
                 member.peer_urls.join(",")
             );
-            Finding::new(Severity::Warning, "", text)
-                .causes(Impact::Reduced, format!("{} was added, but hasn't started.", member.label()))
-                .advise("Start it with an empty data directory and --initial-cluster-state=existing.")
-                .run(
-                    format!("etcdctl member remove {:x}", member.id),
-                    "if you no longer need it",
-                )
+            let finding = Finding::new(Severity::Warning, "", text)
+                .causes(Impact::Reduced, format!("{} was added, but hasn't started.", member.label()));
+            match usurper_of(cluster, member) {
+                Some(usurper) => with_handover(finding, member, usurper),
+                None => finding
+                    .advise("Start it with an empty data directory and --initial-cluster-state=existing.")
+                    .run(format!("etcdctl member remove {:x}", member.id), "if you no longer need it"),
+            }
         });
         Some(findings.collect())
     },

@@ -1257,6 +1257,24 @@ fn the_verdict_follows_from_the_findings() {
 }
 
 #[test]
+fn an_address_is_freed_for_the_member_that_has_moved_there() {
+    for (check, has_started) in [("member-down", true), ("member-unstarted", false)] {
+        let mut cluster = healthy();
+        stop(&mut cluster, 2, Silence::Closed);
+        if !has_started {
+            cluster.members[2].name.clear();
+        }
+        let urls = cluster.members[2].peer_urls.clone();
+        host(&mut cluster).advertised_peer_urls = urls;
+        let report = examine(&cluster);
+        let finding = report.findings.iter().find(|finding| finding.check == check);
+        let steps = format!("{:?}", finding.unwrap().steps);
+        let (_, after) = steps.split_once("member remove 3").unwrap();
+        assert!(after.contains("member update 1"), "{steps}");
+    }
+}
+
+#[test]
 fn only_stopped_members_are_to_be_started() {
     use Silence::*;
     for (silences, wanted, unwanted) in [

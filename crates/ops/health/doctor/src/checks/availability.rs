@@ -222,17 +222,17 @@ pub(super) fn usurper_of<'a>(cluster: &'a Cluster, member: &Member) -> Option<&'
 /// Says how to give the peer URLs of `member` to the member that has taken over its machine.
 pub(super) fn with_handover(finding: Finding, member: &Member, usurper: &Member) -> Finding {
     let urls = quoted(&member.peer_urls.join(","));
+    let advice = format!(
+        "Its machine is running on the data of the member {:x}, which has probably been copied there. Unless you can \
+         put the right data directory back, let that member keep the machine:",
+        usurper.id
+    );
+    let remove = format!("etcdctl member remove {:x}", member.id);
+    let update = format!("etcdctl member update {:x} --peer-urls={urls}", usurper.id);
     finding
-            .advise(format!(
-                "Its machine is running on the data of the member {:x}, which has probably been copied there. Unless \
-                 you can put the right data directory back, let that member keep the machine:",
-                usurper.id
-            ))
-            .run(format!("etcdctl member remove {:x}", member.id), "frees the address")
-            .run(
-                format!("etcdctl member update {:x} --peer-urls={urls}", usurper.id),
-                "after which a new member can join at the old address",
-            )
+        .advise(advice)
+        .run(remove, "frees the address")
+        .run(update, "after which a new member can join at the old address")
 }
 
 /// Says what to do if a member doesn't come back to a cluster that has a quorum.

@@ -138,7 +138,8 @@ pub(super) const UNSTARTED: Check = Check {
             );
             let finding = Finding::new(Severity::Warning, "", text)
                 .causes(Impact::Reduced, format!("{} was added, but hasn't started.", member.label()));
-            match usurper_of(cluster, member) {
+            // Membership changes need a leader.
+            match usurper_of(cluster, member).filter(|_| cluster.has_quorum()) {
                 Some(usurper) => with_handover(finding, member, usurper),
                 None => finding
                     .advise("Start it with an empty data directory and --initial-cluster-state=existing.")

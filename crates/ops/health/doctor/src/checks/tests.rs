@@ -1271,6 +1271,11 @@ fn an_address_is_freed_for_the_member_that_has_moved_there() {
         let steps = format!("{:?}", finding.unwrap().steps);
         let (_, after) = steps.split_once("member remove 3").unwrap();
         assert!(after.contains("member update 1"), "{steps}");
+
+        stop(&mut cluster, 1, Silence::Closed);
+        cluster.members[0].status.as_mut().unwrap().leader = 0;
+        let findings = format!("{:?}", examine(&cluster).findings);
+        assert!(!findings.contains("member update"), "{findings}");
     }
 }
 

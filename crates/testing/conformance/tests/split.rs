@@ -175,7 +175,9 @@ fn separate_restores_wait_for_the_operator_and_report_a_split_of_their_making() 
     cluster.spawn(1, &[&format!("--advertise-client-urls={}", cluster.endpoint(0))]);
     eventually("doctor sees where the advertised URL leads", || {
         let (_, report) = cluster.try_ctl(1, &["doctor", "--window=0s", "-w=json"], "");
-        report.contains("the data of another cluster").then_some(())
+        report
+            .contains("has this cluster's ID, but has split off")
+            .then_some(())
     });
 }
 

@@ -221,7 +221,7 @@ impl Sweep {
         let own = Vec::from_iter(contacts.iter().filter(|contact| contact.id == member.id));
         member.status = own.iter().find_map(|contact| contact.status.clone());
         member.is_learner |= member.status.as_ref().is_some_and(|status| status.is_learner);
-        let silent = self.silence_of(member, foreign);
+        let silent = self.silence_of(member, contacts, foreign);
         member.silence = silent.silence;
         member.error = silent.reason;
         let is_own = |process: &Process| process.id == member.id && !foreign.iter().any(|it| process.is(it));
@@ -334,13 +334,19 @@ impl Sweep {
     }
 
     /// Says what we found instead of the member at its advertised URLs.
-    fn silence_of(&self, member: &Member, foreign: &[Contact]) -> Silent {
+    fn silence_of(&self, member: &Member, own: &[Contact], foreign: &[Contact]) -> Silent {
         for url in &member.client_urls {
             let stranger = foreign.iter().find(|contact| contact.url == *url);
             if let Some(id) = stranger.and_then(|contact| contact.cluster_id) {
+                let reason = match own.iter().any(|contact| contact.cluster_id == Some(id)) {
+                    true => format!(
+                        "{url} has this cluster's ID, but has split off or runs on a copy of a member's data"
+                    ),
+                    false => format!("{url} responds with the data of another cluster, {id:x}"),
+                };
                 return Silent {
                     silence: Silence::Replaced,
-                    reason: format!("{url} responds with the data of another cluster, {id:x}"),
+                    reason,
                 };
             }
             if let Some(other) = self.responders.get(url).and_then(|found| found.keys().next()) {

@@ -304,18 +304,8 @@ impl Replacement {
             let taken = other.peer_urls.join(",");
             return Step::Refuse(format!("{other} has the peer URLs {taken}; correct --peer-urls"));
         }
-        match (
-            self.old.and_then(|id| cluster.member(id)),
-            self.successor(cluster),
-        ) {
-            // It can't start again under that ID without its data, and only the operator knows whether it still has it.
-            (_, Some(new)) if new.is_learner && new.has_started() && new.is_down() => Step::Wait(format!(
-                "{}; it may still be receiving the data. If it has lost its data instead, remove it and repeat this \
-                 command with --resume: {} member remove {:x}",
-                new.condition(),
-                cluster.program,
-                new.id
-            )),
+        let new = self.successor(cluster);
+        let step = match (self.old.and_then(|id| cluster.member(id)), new) {
             (None, None) => add(cluster, urls),
             (None, Some(new)) => promote(cluster, new.id),
             (Some(old), None) if old.is_down() => remove_lost(cluster, old),
@@ -330,6 +320,17 @@ impl Replacement {
             (Some(old), Some(new)) => {
                 wait_until_fit(cluster, new).unwrap_or_else(|| self.switch(cluster, old, new))
             }
+        };
+        // A learner can't start again under its ID without its data, and only the operator knows whether it still has it.
+        match (step, new) {
+            (Step::Wait(reason), Some(new)) if new.is_learner && new.has_started() && new.is_down() => {
+                Step::Wait(format!(
+                    "{reason}. If it has lost its data instead, remove it and repeat this command with --resume: {} \
+                     member remove {:x}",
+                    cluster.program, new.id
+                ))
+            }
+            (step, _) => step,
         }
     }
 

@@ -606,17 +606,20 @@ impl<'a> Repair<'a> {
 
     /// Restores the backups up to a witness in our WAL, which proves that they are of our own history.
     fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
-        // Other voters go on archiving while we are away. Without any, newer entries are writes that we have lost.
+        // Other voters go on archiving while we are away. If there are none, newer entries are writes that we have lost.
         if self.is_only_voter() && sources.newest_backup(LogIndex::MAX)? > Some(self.last.0) {
             return Err(Obstacle::lasting("the WAL doesn't continue them"));
         }
-        // The cluster may have replaced our entries beyond the commit index, so those are the second choice.
+        // The cluster may have replaced our entries beyond the commit index, so we only use those if no committed one will do.
         let last = match self.newest_restorable_witness(sources, self.commit_index())? {
-            None => self.newest_restorable_witness(sources, self.last.0)?,
+            None if self.commit_index() < self.last.0 => {
+                self.newest_restorable_witness(sources, self.last.0)?
+            }
             committed => committed,
         };
         let last = last.ok_or_else(|| Obstacle::lasting("there are none that the WAL continues"))?;
         let (copy, end) = sources.restore(last)?;
+        // A damaged file makes the restore end before `last`.
         self.confirm_backup(end).inspect_err(|_| self.remove(&copy))?;
         self.prepare(&copy, Checksums::Optional)?;
         Ok(copy)

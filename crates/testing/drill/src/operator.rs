@@ -108,11 +108,11 @@ pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
         for step in steps.lines().skip(2) {
             let line = format!("timeout 8 env {step}");
             let (_, mut settings) = world.run(at, &line);
-            // It only suggests a removal for a learner that has lost its data, as this one just has.
-            if let Some(first) = commands_in(&settings)
-                .iter()
-                .find(|command| command.contains("member update") || command.contains("member remove"))
-            {
+            // The operator knows that this machine's data is gone, and removes no member for any other reason.
+            let may_remove = settings.contains("If it has lost its data");
+            let is_wanted =
+                |it: &&String| it.contains("member update") || may_remove && it.contains("member remove");
+            if let Some(first) = commands_in(&settings).iter().find(is_wanted) {
                 settings = world.run(at, &format!("{first}; {line}")).1;
             }
             take_member_list(world, at, &settings);
@@ -171,6 +171,10 @@ pub fn is_offline(line: &str) -> bool {
 
 /// Adds the flags that confirm the plan of such a command. If asked, the operator wants a replacement wherever one is possible.
 pub fn confirmed(world: &World, at: usize, line: &str) -> String {
+    // A repair has no plan to confirm.
+    if line.starts_with("mainstay repair") {
+        return line.to_owned();
+    }
     let (own, settings) = line.split_at(line.find(" -- ").unwrap_or(line.len()));
     let (_, plan) = world.run(at, &format!("{own}{PREVIEW}{settings}"));
     let purpose = match plan.contains("needs --as=replacement and --cluster-id") {

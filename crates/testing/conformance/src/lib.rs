@@ -274,14 +274,19 @@ pub fn without(value: &mut serde_json::Value, fields: &[&str]) {
 }
 
 /// Calls `look` until it returns a value. Panics with `what` after 60 s.
-pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(what: &str, look: impl FnMut() -> Option<T>) -> T {
+    within(60, what, look)
+}
+
+/// Like [`eventually`], for work that may rightly take longer.
+pub fn within<T>(seconds: u64, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
         if let Some(found) = look() {
             return found;
         }
         let waited = start.elapsed();
-        assert!(waited < Duration::from_secs(60), "after 60 s still not: {what}");
+        assert!(waited.as_secs() < seconds, "after {seconds} s still not: {what}");
         // Many looks start a process, so we slow down during a long wait. Otherwise we would take the processor from the
         // very work that we are waiting for, especially from backups, which run at a low priority.
         std::thread::sleep((waited / 20).clamp(PAUSE, 20 * PAUSE));
@@ -747,11 +752,16 @@ impl Server {
         let from = usize::try_from(self.from).unwrap_or_default().min(text.len());
         String::from_utf8_lossy(&text[from..]).into_owned()
     }
+
+    /// Sends `SIGKILL`, but doesn't wait for the process to end.
+    pub fn begin_kill(&mut self) {
+        let _ = self.child.kill();
+    }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = self.child.kill();
+        self.begin_kill();
         let _ = self.child.wait();
     }
 }

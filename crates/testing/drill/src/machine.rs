@@ -234,14 +234,33 @@ impl Machine {
     }
 
     /// Replaces the machine's network fault.
+    /// Cuts machines off and kills their members, so that the peers don't even see the connections close. That has to happen
+    /// to all of them at once. Otherwise, how many requests fail in between would depend on which of them is the leader.
+    pub fn vanish(machines: &mut [&mut Machine]) {
+        let mut rules = String::new();
+        for machine in machines
+            .iter_mut()
+            .filter(|it| !matches!(it.network_fault, Some(NetworkFault::Cut)))
+        {
+            machine.set_network(None);
+            machine.network_fault = Some(NetworkFault::Cut);
+            rules += &machine.blackholes("add");
+        }
+        change_rules(&rules);
+        let servers = machines.iter_mut().filter_map(|machine| machine.server.as_mut());
+        servers.for_each(Server::begin_kill);
+        machines.iter_mut().for_each(|machine| machine.kill());
+    }
+
+    /// The lines for [`change_rules`] that `add` or `delete` a cut.
+    fn blackholes(&self, verb: &str) -> String {
+        let (rule, name, address) = (format!("rule {verb} blackhole"), &self.name, &self.address);
+        format!("{rule} iif {name}\n{rule} to {address} sport 30000-32767\n")
+    }
+
     pub fn set_network(&mut self, fault: Option<NetworkFault>) {
-        let (name, address) = (&self.name, &self.address);
-        let route = |verb| {
-            let rule = format!("ip rule {verb} blackhole");
-            sh(&format!(
-                "{rule} iif {name}; {rule} to {address} sport 30000-32767"
-            ));
-        };
+        let name = &self.name;
+        let route = |verb| change_rules(&self.blackholes(verb));
         let filter = |rules: &str| {
             let chain = format!("chain fault {{ type filter hook forward priority 0; {rules}; }}");
             sh(&format!("nft 'table ip {name} {{ {chain}; }}'"));
@@ -379,4 +398,8 @@ impl Machine {
             .env("HOME", self.member.dir.join("home"));
         command
     }
+}
+
+fn change_rules(lines: &str) {
+    sh(&format!("exec ip -batch - <<END\n{lines}END"));
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::client::{FIRST_WRITE, encode, post};
-use crate::machine::NetworkFault;
+use crate::machine::{Machine, NetworkFault};
 use crate::operator::SNAPSHOT;
 use crate::story::Step;
 use crate::world::{World, count};
@@ -88,6 +88,11 @@ pub fn take(world: &mut World, step: &Step) {
             chosen.iter().for_each(|at| act(world, verbs[0], *at));
             sleep(Duration::from_millis(length.expect("milliseconds")));
             chosen.iter().for_each(|at| act(world, verbs[1], *at));
+        }
+        "vanish" => {
+            let machines = world.machines.iter_mut().enumerate();
+            let machines = machines.filter_map(|(at, machine)| chosen.contains(&at).then_some(machine));
+            Machine::vanish(&mut Vec::from_iter(machines));
         }
         "fill-store" => fill_store(world),
         "expire-backups" => {
@@ -189,11 +194,6 @@ fn act(world: &mut World, verb: &str, at: usize) {
         "drop-large-packets" => machine.set_network(Some(NetworkFault::DropsLargePackets)),
         "lose-dns" => machine.set_network(Some(NetworkFault::NoNames)),
         "reconnect" => machine.set_network(None),
-        // The peers hear nothing more, not even that their connections have closed.
-        "vanish" => {
-            machine.set_network(Some(NetworkFault::Cut));
-            machine.kill();
-        }
         // The peers see their connections close, but new ones hang instead of being refused.
         "kill-behind-firewall" => {
             machine.set_network(Some(NetworkFault::DropsConnects));

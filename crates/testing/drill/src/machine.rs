@@ -233,7 +233,6 @@ impl Machine {
         self.network_fault.is_some()
     }
 
-    /// Replaces the machine's network fault.
     /// Cuts machines off and kills their members, so that the peers don't even see the connections close. That has to happen
     /// to all of them at once. Otherwise, how many requests fail in between would depend on which of them is the leader.
     pub fn vanish(machines: &mut [&mut Machine]) {
@@ -258,6 +257,7 @@ impl Machine {
         format!("{rule} iif {name}\n{rule} to {address} sport 30000-32767\n")
     }
 
+    /// Replaces the machine's network fault.
     pub fn set_network(&mut self, fault: Option<NetworkFault>) {
         let name = &self.name;
         let route = |verb| change_rules(&self.blackholes(verb));

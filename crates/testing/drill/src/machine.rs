@@ -193,7 +193,8 @@ impl Machine {
     pub fn set_slow_syncs(&mut self, are_slow: bool) {
         self.has_slow_syncs = are_slow;
         if let Some(mut tracer) = self.tracer.take() {
-            conformance::signal(&tracer, "TERM");
+            // If we only asked it to end, it would first wait for any thread that hangs on a stalled target.
+            tracer.kill().expect("strace is our child");
             tracer.wait().expect("strace ends");
         }
         if let Some(server) = self.server.as_ref().filter(|_| are_slow) {

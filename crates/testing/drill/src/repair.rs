@@ -202,7 +202,7 @@ impl Operator<'_> {
             self.take((at, line.to_owned()), depth);
             return self.members.iter().for_each(|at| self.world.start(*at));
         }
-        let output = match operator::is_offline(&line) || line.contains(SAVE_REPLICA) {
+        let output = match operator::is_offline(&line) {
             true => self.recover(at, &line),
             false if line.contains("member replace") => self.replace(at, &line),
             false => Some(paste(self.world, at, &line))
@@ -238,12 +238,15 @@ impl Operator<'_> {
     /// Returns the output if `recover` refuses.
     fn recover(&mut self, at: usize, line: &str) -> Option<String> {
         let line = line.replace(" --dry-run", "");
-        if line.contains("rejoin") || line.starts_with("mainstay repair") {
-            return operator::recover(self.world, at, &line);
-        }
-        let plan = match line.contains(SAVE_REPLICA) {
-            true => format!("stop all members, and run '{line}'"),
-            false => self.world.run(at, &format!("{line} --dry-run")).1,
+        let plan = if line.contains("rejoin") || line.starts_with("mainstay repair") {
+            let refusal = operator::recover(self.world, at, &line)?;
+            // Unless the operator has already chosen a cluster to join, they recover from the replica that has the only copy.
+            if !refusal.contains(SAVE_REPLICA) || line.contains("rejoin http") {
+                return Some(refusal);
+            }
+            refusal
+        } else {
+            self.world.run(at, &format!("{line} --dry-run")).1
         };
         if !plan.contains("A script confirms this") && !self.must_stop(&plan) {
             return Some(plan);

@@ -1,12 +1,20 @@
 //! The control: a story that etcd understands is also played on etcd, and our clients must not fare worse than its.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use crate::observer::{MEASURES, Measures};
 
 /// After how many runs of each program we compare them. Timing is noisy, so a difference only counts as a fault if the
 /// [averages] show it every time.
 pub const RUNS: [usize; 5] = [1, 3, 5, 10, 15];
+
+/// How much longer the faults last in this repetition of a story, for both programs. The kernel retries a connection after
+/// whole seconds, and what becomes of the queued writes depends on whether a retry just misses the end of a fault. Without
+/// this, every run could repeat the same luck. The steps of 0.618 s spread any number of runs evenly over a second.
+pub fn extra_time(repetition: usize) -> Duration {
+    Duration::from_millis(repetition as u64 * 618 % 1000)
+}
 
 /// What the clients saw in each run and round.
 #[derive(Default)]

@@ -87,6 +87,9 @@ struct Options {
     keep_logs: bool,
     #[arg(long, hide = true)]
     play: Option<Story>,
+    /// How often the story has been played before
+    #[arg(long, hide = true, default_value_t = 0)]
+    repetition: usize,
 }
 
 struct Drill {
@@ -108,7 +111,7 @@ fn main() -> ExitCode {
     let mut options = Options::parse();
     excuses::compare_with_guarantees();
     if let Some(story) = &options.play {
-        play(story);
+        play(story, options.repetition);
     }
     if options.regressions {
         let lines = lines(include_str!("../regressions.txt"));
@@ -176,7 +179,7 @@ fn expected_failure(label: &str) -> Option<(&'static str, &'static str)> {
 }
 
 /// Plays a story. Standard output is for the parent process, and standard error is the transcript.
-fn play(story: &Story) -> ! {
+fn play(story: &Story, repetition: usize) -> ! {
     assert_eq!(process::id(), 1, "a story needs namespaces of its own");
     let mut world = World::new(story);
     story.setup.iter().for_each(|word| count("set-ups", word));
@@ -189,7 +192,12 @@ fn play(story: &Story) -> ! {
         // A check takes no fixed time, so one that ran between the steps would make the faults longer for one program.
         for round in story.rounds() {
             observer.begin_round();
-            round.iter().for_each(|step| take(&mut world, step));
+            for step in round {
+                if step.verb == "end-faults" {
+                    thread::sleep(control::extra_time(repetition));
+                }
+                take(&mut world, step);
+            }
         }
         steps::end_faults(&mut world);
         observer.stop();
@@ -282,7 +290,7 @@ impl Drill {
     /// Plays a story, and compares a plain one with its control. If it passes, returns the table of that comparison.
     fn run(&self, story: &Story) -> Result<String, Failure> {
         if !story.has("plain !only-etcd") {
-            return self.play(story, true).map(|_| String::new());
+            return self.play(story, 0, true).map(|_| String::new());
         }
         let (mut control, mut comparison) = (story.clone(), Comparison::default());
         control.setup.push("only-etcd");
@@ -290,11 +298,12 @@ impl Drill {
         let rounds = Vec::from_iter(story.rounds().into_iter().map(describe));
         for runs in control::RUNS {
             while comparison.ours.len() < runs.max(self.options.runs) {
+                let repetition = comparison.ours.len();
                 // At the same time, so that both programs have the same noisy neighbours.
                 let (ours, etcd) = thread::scope(|scope| {
-                    let etcd = scope.spawn(|| self.play(&control, false));
+                    let etcd = scope.spawn(|| self.play(&control, repetition, false));
                     (
-                        self.play(story, comparison.ours.is_empty()),
+                        self.play(story, repetition, repetition == 0),
                         etcd.join().expect("no job panics"),
                     )
                 });
@@ -317,7 +326,7 @@ impl Drill {
     }
 
     /// Plays a story in a child process, and keeps its logs if it fails. Returns what the observer saw in each round.
-    fn play(&self, story: &Story, is_counted: bool) -> Result<Vec<Measures>, Failure> {
+    fn play(&self, story: &Story, repetition: usize, is_counted: bool) -> Result<Vec<Measures>, Failure> {
         static RUNS: AtomicUsize = AtomicUsize::new(0);
         let is_root = rustix::process::geteuid().is_root();
         let dir = env::temp_dir().join(format!(
@@ -339,6 +348,7 @@ impl Drill {
             .args((!is_root).then_some("--map-root-user"))
             .arg(env::current_exe().expect("our own file"))
             .arg(format!("--play={story}"))
+            .arg(format!("--repetition={repetition}"))
             .env("PATH", env::var("PATH").unwrap_or_default() + ":/usr/sbin")
             .env("MAINSTAY_BIN", &self.binary)
             .env("TMPDIR", dir.join("tmp"))

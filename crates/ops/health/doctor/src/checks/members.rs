@@ -138,12 +138,15 @@ pub(super) const UNSTARTED: Check = Check {
             );
             let finding = Finding::new(Severity::Warning, "", text)
                 .causes(Impact::Reduced, format!("{} was added, but hasn't started.", member.label()));
-            // Membership changes need a leader.
-            match usurper_of(cluster, member).filter(|_| cluster.has_quorum()) {
-                Some(usurper) => with_handover(finding, member, usurper),
-                None => finding
-                    .advise("Start it with an empty data directory and --initial-cluster-state=existing.")
+            let start = "Start it with an empty data directory and --initial-cluster-state=existing.";
+            // Membership changes need a leader. The `no-leader` check says how to get one back.
+            match (usurper_of(cluster, member), cluster.has_quorum()) {
+                (Some(usurper), true) => with_handover(finding, member, usurper),
+                (Some(_), false) => finding,
+                (None, true) => finding
+                    .advise(start)
                     .run(format!("etcdctl member remove {:x}", member.id), "if you no longer need it"),
+                (None, false) => finding.advise(start),
             }
         });
         Some(findings.collect())

@@ -1275,8 +1275,21 @@ fn an_address_is_freed_for_the_member_that_has_moved_there() {
         stop(&mut cluster, 1, Silence::Closed);
         cluster.members[0].status.as_mut().unwrap().leader = 0;
         let findings = format!("{:?}", examine(&cluster).findings);
-        assert!(!findings.contains("member update"), "{findings}");
+        for unwanted in ["member update", "member remove", "Start it with an empty"] {
+            assert!(!findings.contains(unwanted), "{findings}");
+        }
     }
+}
+
+#[test]
+fn an_unstarted_member_that_the_quorum_needs_can_only_be_started() {
+    let mut cluster = healthy();
+    (1..3).for_each(|at| stop(&mut cluster, at, Silence::Closed));
+    cluster.members[2].name.clear();
+    cluster.members[0].status.as_mut().unwrap().leader = 0;
+    let findings = format!("{:?}", examine(&cluster).findings);
+    assert!(findings.contains("Start it with an empty"), "{findings}");
+    assert!(!findings.contains("member remove"), "{findings}");
 }
 
 #[test]

@@ -158,7 +158,7 @@ impl Launch {
         }
     }
 
-    /// Parses the settings as the server does.
+    /// Parses the settings as the server does. Of their paths, only those of the data and the WAL are translated.
     pub fn load(self, machine: Machine<'_>) -> Result<Installation, Error> {
         let config_file = RefCell::new(None);
         let unreadable = RefCell::new(None);
@@ -189,7 +189,7 @@ impl Launch {
                 reason,
             })
         })?;
-        self.translate_paths(machine, &mut config)?;
+        self.translate_dirs(machine, &mut config)?;
         let config_file = config_file.into_inner();
         let origin = match config_file.as_ref().map(|path| path.display().to_string()) {
             Some(path) if !self.origin.contains(&path) => format!("{}, with {path}", self.origin),
@@ -207,7 +207,7 @@ impl Launch {
         })
     }
 
-    fn translate_paths(&self, machine: Machine<'_>, config: &mut Config) -> Result<(), Error> {
+    fn translate_dirs(&self, machine: Machine<'_>, config: &mut Config) -> Result<(), Error> {
         let is_from_files = matches!(self.view, View::Host | View::Pod(_));
         let check = |text: &str| match is_from_files && text.contains('$') {
             true => Err(self.unsupported(format!(
@@ -224,6 +224,12 @@ impl Launch {
             let hidden = || self.unsupported(format!("{} is not on a hostPath volume", dir.display()));
             *dir = self.locate(machine, dir).ok_or_else(hidden)?;
         }
+        Ok(())
+    }
+
+    /// Translates the paths that [`Launch::load`] has left. That looks the files up, so only do it for the chosen member.
+    /// Another member's target may be on a FUSE mount that hangs, and a lookup there would keep this process from exiting.
+    pub fn translate_files(&self, machine: Machine<'_>, config: &mut Config) {
         let join = &mut config.join;
         let discovery = &mut config.discovery;
         let mut files = vec![
@@ -263,7 +269,6 @@ impl Launch {
                 *file = path;
             }
         }
-        Ok(())
     }
 }
 

@@ -127,7 +127,11 @@ pub fn find(search: &Search) -> Result<Installation, Error> {
             is_real.then_some(given).ok_or(Error::NotFound)
         }
         Err(error) => Err(error),
-        Ok(member) => amend(machine, member, &asked),
+        Ok(member) => {
+            let mut member = amend(machine, member, &asked)?;
+            member.launch.translate_files(machine, &mut member.config);
+            Ok(member)
+        }
     }
 }
 

@@ -109,7 +109,7 @@ pub fn recover(world: &mut World, at: usize, line: &str) -> Option<String> {
             let line = format!("timeout 8 env {step}");
             let (_, mut settings) = world.run(at, &line);
             // The operator knows that this machine's data is gone, and removes no member for any other reason.
-            let may_remove = settings.contains("If it has lost its data");
+            let may_remove = settings.contains("If the learner has lost its data");
             let is_wanted =
                 |it: &&String| it.contains("member update") || may_remove && it.contains("member remove");
             if let Some(first) = commands_in(&settings).iter().find(is_wanted) {

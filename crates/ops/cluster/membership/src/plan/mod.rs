@@ -325,7 +325,7 @@ impl Replacement {
         match (step, new) {
             (Step::Wait(reason), Some(new)) if new.is_learner && new.has_started() && new.is_down() => {
                 Step::Wait(format!(
-                    "{reason}. If it has lost its data instead, remove it and repeat this command with --resume: {} \
+                    "{reason}. If the learner has lost its data, remove it and repeat this command with --resume: {} \
                      member remove {:x}",
                     cluster.program, new.id
                 ))

@@ -458,7 +458,7 @@ fn a_member_of_three_is_repaired_from_backups_that_have_gone_on_without_it() {
 fn a_repair_finds_its_witness_in_the_middle_of_a_log_file() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-mid-file", 3, true);
-    // Backups fail while the target's path is a regular file. That delays the only one until the last entry is a new
+    // Backups fail while the target's path is a regular file. That delays the only backup until the last entry is a new
     // leader's empty one.
     let path = cluster.members[0].dir.join("target");
     fs::write(&path, "").expect("written");
@@ -941,7 +941,9 @@ fn a_history_is_linearizable_while_one_member_after_another_is_damaged() {
         text.lines()
             .find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok())
     };
-    let (mut rounds, mut longest_wait) = (0, Duration::ZERO);
+    // A scrub yields to other users of the disk, and in an hour the file grows to thousands of pages.
+    let scrub_seconds = if harness.is_long { 300 } else { 60 };
+    let mut rounds = 0;
     while rounds < 8 || harness.is_long && began.elapsed() < Duration::from_secs(3600) {
         let at = rounds % 3;
         wait_for_metric(&cluster, at, "mainstay_data_file_protected_ratio 1");
@@ -967,12 +969,9 @@ fn a_history_is_linearizable_while_one_member_after_another_is_damaged() {
         let mut last = u64::MAX;
         let mut scrubs_in_a_row = 0;
         while scrubs_in_a_row < 2 {
-            let asked = Instant::now();
-            // A scrub yields to other users of the disk, and in an hour the file grows to thousands of pages.
-            let now = conformance::within(300, "another scrub", || {
+            let now = conformance::within(scrub_seconds, "another scrub", || {
                 counter(&cluster.members[at], "mainstay_data_file_scrubs_total").filter(|now| *now != last)
             });
-            longest_wait = longest_wait.max(asked.elapsed());
             scrubs_in_a_row = if now > last { scrubs_in_a_row + 1 } else { 0 };
             last = now;
         }
@@ -980,7 +979,7 @@ fn a_history_is_linearizable_while_one_member_after_another_is_damaged() {
     client.wait(5);
     let repairs: usize = (0..3).map(|at| kept_files(&cluster, at)).sum();
     eprintln!(
-        "{rounds} rounds and {repairs} new data files in {:.0?}, with up to {longest_wait:.0?} for a scrub: {}",
+        "{rounds} rounds and {repairs} new data files in {:.0?}: {}",
         began.elapsed(),
         client.end()
     );

@@ -606,11 +606,11 @@ impl<'a> Repair<'a> {
 
     /// Restores the backups up to a witness in our WAL, which proves that they are of our own history.
     fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
-        // Other voters go on archiving while we are away. If there are none, newer entries are writes that we have lost.
+        // Other voters go on archiving while we are away. For the only voter, newer entries are writes that it has lost.
         if self.is_only_voter() && sources.newest_backup(LogIndex::MAX)? > Some(self.last.0) {
             return Err(Obstacle::lasting("the WAL doesn't continue them"));
         }
-        // The cluster may have replaced our entries beyond the commit index, so we only use those if no committed one will do.
+        // The cluster may have replaced our entries beyond the commit index, so we first look for a committed witness.
         let last = match self.newest_restorable_witness(sources, self.commit_index())? {
             None if self.commit_index() < self.last.0 => {
                 self.newest_restorable_witness(sources, self.last.0)?

@@ -334,11 +334,11 @@ impl Sweep {
     }
 
     /// Says what we found instead of the member at its advertised URLs.
-    fn silence_of(&self, member: &Member, own: &[Contact], foreign: &[Contact]) -> Silent {
+    fn silence_of(&self, member: &Member, contacts: &[Contact], foreign: &[Contact]) -> Silent {
         for url in &member.client_urls {
             let stranger = foreign.iter().find(|contact| contact.url == *url);
             if let Some(id) = stranger.and_then(|contact| contact.cluster_id) {
-                let reason = match own.iter().any(|contact| contact.cluster_id == Some(id)) {
+                let reason = match contacts.iter().any(|contact| contact.cluster_id == Some(id)) {
                     true => format!(
                         "{url} has this cluster's ID, but has split off or runs on a copy of a member's data"
                     ),

@@ -174,6 +174,27 @@ pub struct Answers {
 }
 
 impl Situation {
+    /// Labels each probe with the member that it has reached, where the URL alone doesn't tell. That is the case if
+    /// several members advertise the same client URL, as behind a load balancer, and for the URLs that the operator has
+    /// given, whose probes have the label `given`.
+    pub fn attribute_probes(&mut self, given: &str) {
+        for probe in &mut self.probes {
+            let is_given = probe.member == given;
+            let is_its = |member: &&Member| {
+                let has_url = member.client_urls.contains(&probe.url);
+                match probe.response {
+                    Response::Member {
+                        member_id: Some(id), ..
+                    } => id == member.id && (is_given || has_url),
+                    _ => is_given && has_url,
+                }
+            };
+            if let Some(member) = self.members.iter().find(is_its) {
+                probe.member = label(member);
+            }
+        }
+    }
+
     /// Refuses the recovery if any member may still be running, at any address that we know of. A copy on a spare machine may be made at any time.
     pub fn check_stopped(&self) -> Result<(), Refusal> {
         if self.wants_copy() && self.is_spare_machine() {

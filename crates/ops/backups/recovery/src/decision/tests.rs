@@ -319,33 +319,41 @@ fn the_url_of_an_old_member_cannot_be_declared_unrelated() {
 
 #[test]
 fn only_running_voters_make_a_quorum() {
-    // The members 1 and 2 respond. Each row says whether 2 is a learner, and which IDs their URLs report.
-    for (is_learner, ids, expected) in [
-        (false, [None, None], Refusal::HasQuorum),
-        (true, [None, None], Refusal::Running("1, 2".into())),
-        (false, [Some(2), Some(1)], Refusal::HasQuorum),
-        (false, [Some(1), Some(1)], Refusal::Running("1, 2".into())),
-    ] {
+    // Each row says whether the member 2 is a learner, and lists the probes that got a response. A probe has the member
+    // that it was meant for, its URL, and the ID that it got. All members advertise the client URL "balancer".
+    let both = || Refusal::Running("1, 2".into());
+    #[rustfmt::skip]
+    let table: [(bool, &[_], Refusal); 7] = [
+        (false, &[("1", "a", None), ("2", "b", None)], Refusal::HasQuorum),
+        (true, &[("1", "a", None), ("2", "b", None)], both()),
+        (false, &[("1", "a", Some(2)), ("2", "b", Some(1))], Refusal::HasQuorum),
+        (false, &[("1", "a", Some(1)), ("2", "b", Some(1))], both()),
+        (false, &[("1", "a", None), ("1", "balancer", Some(2)), ("2", "b", None)], Refusal::HasQuorum),
+        (false, &[("1", "balancer", Some(2)), ("2", "b", None)], Refusal::Running("2".into())),
+        (false, &[("given", "a", Some(1)), ("2", "b", None)], Refusal::HasQuorum),
+    ];
+    for (is_learner, probes, expected) in table {
         let mut seen = Situation::default();
         for id in 1..=3 {
             seen.members.add(state_machine::Member {
                 id: MemberId(id),
                 is_learner: is_learner && id == 2,
+                client_urls: vec!["balancer".into()],
                 ..Default::default()
             });
         }
-        seen.probes
-            .extend(["1", "2"].into_iter().zip(ids).map(|(member, id)| Probe {
-                member: member.into(),
-                url: String::new(),
-                response: Response::Member {
-                    revision: None,
-                    cluster_id: None,
-                    member_id: id.map(MemberId),
-                    has_leader: false,
-                },
-            }));
-        assert_eq!(seen.check_stopped(), Err(expected));
+        seen.probes.extend(probes.iter().map(|&(member, url, id)| Probe {
+            member: member.into(),
+            url: url.into(),
+            response: Response::Member {
+                revision: None,
+                cluster_id: None,
+                member_id: id.map(MemberId),
+                has_leader: false,
+            },
+        }));
+        seen.attribute_probes("given");
+        assert_eq!(seen.check_stopped(), Err(expected), "{probes:?}");
     }
 }
 

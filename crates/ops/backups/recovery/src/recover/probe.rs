@@ -74,24 +74,7 @@ impl Recovery<'_> {
                 self.seen.probes.push(probe);
             }
         }
-        // URLs from `--endpoints` are labelled with the flag's name at first. Replace that label with the member's
-        // name, if we now know which member the URL belongs to.
-        for probe in self
-            .seen
-            .probes
-            .iter_mut()
-            .filter(|probe| probe.member == ENDPOINTS)
-        {
-            let is_its = |member: &&Member| match probe.response {
-                Response::Member {
-                    member_id: Some(id), ..
-                } => id == member.id,
-                _ => member.client_urls.contains(&probe.url),
-            };
-            if let Some(member) = self.seen.members.iter().find(is_its) {
-                probe.member = label(member);
-            }
-        }
+        self.seen.attribute_probes(ENDPOINTS);
         self.seen.probes.sort_by_key(|probe| probe.member.clone());
         if self.seen.local.commit().is_some() {
             let members = self

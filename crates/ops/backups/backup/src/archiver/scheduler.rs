@@ -300,7 +300,10 @@ impl Scheduler {
             .min(cx.options.schedule.interval());
         // List the target again, because the backup may no longer be needed after the pause. That clears the failure.
         self.list_at = cx.now.monotonic;
-        cx.outputs.push(Output::Failed(Lane::Backup, error, pause));
+        // A member that stops abandons its backup on purpose, and won't retry it.
+        if !cx.seen.is_stopped {
+            cx.outputs.push(Output::Failed(Lane::Backup, error, pause));
+        }
         State::Idle {
             not_before: cx.now.monotonic + pause,
         }

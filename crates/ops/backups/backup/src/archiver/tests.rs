@@ -184,6 +184,20 @@ fn the_target_is_listed_after_a_failure_even_if_the_member_has_no_turn() {
 }
 
 #[test]
+fn a_backup_that_a_stop_has_cut_short_is_not_reported_as_failed() {
+    for is_stopped in [false, true] {
+        let (mut member, end) = (Leader::new(), file(OWN, 5));
+        let answer = |action: &Action| target(&end)(action).filter(|_| !matches!(action, Action::BackUp));
+        assert!(matches!(member.until(100, answer), Some((_, Action::BackUp))));
+        member.seen.is_stopped = is_stopped;
+        let failure = Input::Done(Lane::Backup, Err(crate::Error::Source(String::new())));
+        let outputs = member.archiver.handle(failure, &member.seen, member.now);
+        let is_reported = outputs.iter().any(|output| matches!(output, Output::Failed(..)));
+        assert_eq!(is_reported, !is_stopped);
+    }
+}
+
+#[test]
 fn a_rate_limit_gives_the_earlier_members_time_to_finish() {
     let mut leader = Leader::new();
     leader.archiver.options.rate_limit = RateLimit::parse("1MiB").unwrap();

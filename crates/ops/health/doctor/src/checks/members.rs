@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::{LogIndex, Revision};
 
-use super::availability::{usurper_of, with_handover};
+use super::availability::{usurper_of, with_handover, with_membership_change};
 use super::{Check, each};
 use crate::facts::{Cluster, DIFFERING_KEYS_MAX, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
@@ -138,15 +138,14 @@ pub(super) const UNSTARTED: Check = Check {
             );
             let finding = Finding::new(Severity::Warning, "", text)
                 .causes(Impact::Reduced, format!("{} was added, but hasn't started.", member.label()));
-            let start = "Start it with an empty data directory and --initial-cluster-state=existing.";
-            // Membership changes need a leader. The `no-leader` check says how to get one back.
-            match (usurper_of(cluster, member), cluster.has_quorum()) {
-                (Some(usurper), true) => with_handover(finding, member, usurper),
-                (Some(_), false) => finding,
-                (None, true) => finding
-                    .advise(start)
-                    .run(format!("etcdctl member remove {:x}", member.id), "if you no longer need it"),
-                (None, false) => finding.advise(start),
+            match usurper_of(cluster, member) {
+                Some(usurper) if cluster.has_quorum() => with_handover(finding, member, usurper),
+                Some(_) => finding,
+                None => {
+                    let start = "Start it with an empty data directory and --initial-cluster-state=existing.";
+                    let remove = format!("etcdctl member remove {:x}", member.id);
+                    with_membership_change(finding.advise(start), cluster, remove, "if you no longer need it")
+                }
             }
         });
         Some(findings.collect())

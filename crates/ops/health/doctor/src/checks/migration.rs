@@ -7,6 +7,7 @@
 
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 
+use super::availability::with_membership_change;
 use super::{Check, quoted};
 use crate::facts::{Cluster, LocalSettings, Member};
 use crate::finding::{Action, Finding, Severity};
@@ -173,11 +174,10 @@ pub(super) const LEARNER: Check = Check {
                 learner.label(),
                 old.first()?.1
             );
-            Some(
-                Finding::new(Severity::Warning, &learner.name, text)
-                    .run(format!("etcdctl member promote {:x}", learner.id), "if it is meant to vote")
-                    .advise("Otherwise, leave its peer URLs as they are until the migration is complete."),
-            )
+            let finding = Finding::new(Severity::Warning, &learner.name, text)
+                .advise("While it is a learner, leave its peer URLs as they are until the migration is complete.");
+            let promote = format!("etcdctl member promote {:x}", learner.id);
+            Some(with_membership_change(finding, cluster, promote, "if it is meant to vote"))
         });
         Some(findings.collect())
     },

@@ -1,6 +1,8 @@
 //! Tests that each check reports its problem in a cluster that has that problem, and reports nothing in a healthy
 //! cluster.
 
+use std::collections::BTreeSet;
+
 use api::etcdserverpb::{AlarmType, StatusResponse};
 use types::{LogIndex, MemberId, Revision};
 
@@ -1382,6 +1384,32 @@ fn the_leader_that_only_a_learner_names_does_not_count() {
             .iter()
             .any(|finding| finding.text.starts_with("There is no leader"))
     );
+}
+
+#[test]
+fn no_check_advises_a_membership_change_without_a_leader() {
+    let changes = ["add", "remove", "replace", "promote", "update"].map(|verb| format!("member {verb} "));
+    let mut advising = BTreeSet::new();
+    for (.., change) in PROBLEMS {
+        let mut cluster = healthy();
+        change(&mut cluster);
+        for member in &mut cluster.members {
+            member.can_read = None;
+            member.status.iter_mut().for_each(|status| status.leader = 0);
+        }
+        assert!(!cluster.has_quorum());
+        for finding in SCOPES
+            .iter()
+            .flat_map(|scope| crate::examine(&cluster, *scope).findings)
+        {
+            let mut commands = finding.steps.iter().map(|step| &step.command);
+            if commands.any(|it| changes.iter().any(|change| it.contains(change)) && !it.ends_with("--help"))
+            {
+                advising.insert(finding.check);
+            }
+        }
+    }
+    assert!(advising.is_empty(), "{advising:?}");
 }
 
 #[test]

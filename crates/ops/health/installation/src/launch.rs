@@ -227,8 +227,10 @@ impl Launch {
         Ok(())
     }
 
-    /// Translates the paths that [`Launch::load`] has left. That looks the files up, so only do it for the chosen member.
-    /// Another member's target may be on a FUSE mount that hangs, and a lookup there would keep this process from exiting.
+    /// Translates the paths of certificates, keys and backups, which [`Launch::load`] skips.
+    ///
+    /// This looks the files up, so only call it for the chosen member. Another member's backup target may be on a FUSE
+    /// mount that hangs, and a lookup there would keep this process from exiting.
     pub fn translate_files(&self, machine: Machine<'_>, config: &mut Config) {
         let join = &mut config.join;
         let discovery = &mut config.discovery;

@@ -182,6 +182,21 @@ fn separate_restores_wait_for_the_operator_and_report_a_split_of_their_making() 
 }
 
 #[test]
+fn doctor_names_an_unrelated_cluster_at_an_advertised_url() {
+    let harness = Harness::find();
+    let mut cluster = Cluster::own(&harness, "split-unrelated", 2);
+    cluster.spawn(0, &[&cluster.initial(&[0])]);
+    cluster.wait(0);
+    let copied = format!("--advertise-client-urls={}", cluster.endpoint(0));
+    cluster.spawn(1, &[&cluster.initial(&[1]), &copied]);
+    let words = format!("the data of another cluster, {:x}", cluster_id(&cluster, 0));
+    eventually("doctor sees where the advertised URL leads", || {
+        let (_, report) = cluster.try_ctl(1, &["doctor", "--window=0s", "-w=json"], "");
+        report.contains(&words).then_some(())
+    });
+}
+
+#[test]
 fn a_member_that_has_joined_one_twin_does_not_count_for_the_other() {
     let harness = Harness::find();
     let mut cluster = Cluster::own(&harness, "split-twins", 3);

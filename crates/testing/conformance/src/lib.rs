@@ -711,6 +711,21 @@ impl Server {
         signal(&self.child, name);
     }
 
+    /// Stops the process, runs `work` once all its threads have come to rest, and lets the process continue.
+    pub fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.signal("STOP");
+        eventually("all threads have stopped", || {
+            let threads =
+                fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("the process exists");
+            let mut states =
+                threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+            states.all(|stat| stat.contains(") T ")).then_some(())
+        });
+        let result = work();
+        self.signal("CONT");
+        result
+    }
+
     /// Waits until the server exits by itself. Panics after 60 s.
     pub fn wait(&mut self) -> ExitStatus {
         let deadline = Instant::now() + Duration::from_secs(60);

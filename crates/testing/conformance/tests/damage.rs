@@ -1,7 +1,9 @@
 //! Damages the data files of real members, and checks that they never serve the damage and repair themselves.
 
 use std::fs;
+use std::io::{BufRead, Read};
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use conformance::checking_client::CheckingClient;
@@ -36,16 +38,36 @@ fn damage(cluster: &Cluster, at: usize) {
 
 fn damage_text(cluster: &Cluster, at: usize, text: &str) {
     let path = cluster.members[at].db();
-    let places = eventually("the value is in the data file", || {
-        let mut bytes = fs::read(&path).expect("a data file");
-        bytes.truncate(4 << 20);
-        let places = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(text.as_bytes())));
-        (!places.is_empty()).then_some(places)
+    eventually("the value is in the data file", || {
+        let overwrite = || overwrite_copies(&path, text.as_bytes());
+        // Some copies are on free pages, which a running member could reuse between our search and our write.
+        let copies = match &cluster.servers[at] {
+            Some(server) => server.while_paused(overwrite),
+            None => overwrite(),
+        };
+        (copies > 0).then_some(())
     });
-    let file = fs::File::options().write(true).open(path).expect("a data file");
-    for at in places {
-        file.write_all_at(b"N", at as u64).expect("written");
+}
+
+/// Changes the first byte of each copy of `text` in the file's first 4 MiB, and returns the number of copies.
+fn overwrite_copies(path: &Path, text: &[u8]) -> usize {
+    let file = fs::File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .expect("a data file");
+    let mut bytes = Vec::new();
+    (&file).take(4 << 20).read_to_end(&mut bytes).expect("readable");
+    let (mut rest, mut copies) = (&bytes[..], 0);
+    // `skip_until` is fast even without optimization, which keeps the pause well below an election timeout.
+    while rest.skip_until(text[0]).expect("a slice") > 0 {
+        if rest.starts_with(&text[1..]) {
+            let at = bytes.len() - rest.len() - 1;
+            file.write_all_at(b"N", at as u64).expect("written");
+            copies += 1;
+        }
     }
+    copies
 }
 
 fn assert_serves_the_value(cluster: &Cluster, at: usize) {

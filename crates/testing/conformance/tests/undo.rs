@@ -543,6 +543,21 @@ fn each_kubernetes_object_comes_back_in_a_revision_of_its_own() {
 }
 
 #[test]
+fn a_namespace_is_written_after_its_objects() {
+    let (shell, _server, _member) = alone("undo-order", &[]);
+    let revision = shell.put(r#"/registry/namespaces/shop={"metadata":{}} /registry/secrets/shop/a=x"#);
+    let undo = format!("undo --namespace=shop --revision={revision} --yes");
+    let warning = "a controller may create an object anew";
+    shell.ok("del /registry/ --prefix");
+    assert!(!shell.ok(&undo).contains(warning));
+    let oldest = shell.ok("ctl get /registry/ --prefix --keys-only --sort-by=CREATE --limit=1");
+    assert_eq!(oldest.trim(), "/registry/secrets/shop/a");
+
+    shell.ok("del /registry/secrets/shop/a");
+    assert!(shell.ok(&undo).contains(warning));
+}
+
+#[test]
 fn a_kubernetes_object_comes_back_without_its_deletion_timestamp() {
     let (shell, _server, _member) = alone("undo-finalizer", &[]);
     let claim = r#"/registry/persistentvolumeclaims/shop/data={"metadata":{"name":"data"}}"#;

@@ -117,14 +117,20 @@ fn restore(storage: Storage, compacts: bool, expected: &[&str]) {
         &[expected, &["pods (", "Done:"]].concat(),
     );
     let restored_at = Instant::now();
-    let [account, namespace] = ["serviceaccounts/shop/default", "namespaces/shop"].map(|path| {
+    let created_at = |path| {
         let found: Value =
             serde_json::from_str(&shell.ok(&format!("ctl get /registry/{path} -w json"))).expect("JSON");
         found["kvs"][0]["create_revision"].as_i64().expect("a revision")
-    });
+    };
+    let order = [
+        "serviceaccounts/shop/default",
+        "deployments/shop/web",
+        "secrets/shop/owned",
+        "namespaces/shop",
+    ];
     assert!(
-        account < namespace,
-        "a controller could have replaced the account"
+        order.map(created_at).is_sorted(),
+        "a controller could have replaced or deleted an object"
     );
     eventually("the API server serves the objects", || {
         (uids() == before).then_some(())
@@ -242,12 +248,15 @@ fn service() -> Value {
 }
 
 /// Fills the namespace, and returns the paths of the objects that must come back.
-fn create_objects(api: &ApiServer) -> [String; 7] {
+fn create_objects(api: &ApiServer) -> [String; 8] {
     let named = |name: &str| json!({"metadata": {"name": name}});
     for name in ["shop", "bank"] {
         api.write("POST", "/api/v1/namespaces", &named(name));
     }
     api.write("POST", &format!("{BANK}/configmaps"), &named("shop"));
+    eventually("the namespace has its default account", || {
+        items(api, &format!("{SHOP}/serviceaccounts")).pop()
+    });
     let secret = json!({"metadata": {"name": "db"}, "stringData": {"password": "hunter2"}});
     api.write("POST", &format!("{SHOP}/secrets"), &secret);
     api.write("POST", &format!("{SHOP}/services"), &service());
@@ -266,6 +275,10 @@ fn create_objects(api: &ApiServer) -> [String; 7] {
             .filter(|pods| pods.len() == 2)?
             .pop()
     });
+    let uid = api.get(&format!("{APPS}/deployments/web"))["metadata"]["uid"].take();
+    let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": uid});
+    let owned = json!({"metadata": {"name": "owned", "ownerReferences": [owner]}});
+    api.write("POST", &format!("{SHOP}/secrets"), &owned);
     let replica_set = pod["metadata"]["ownerReferences"][0]["name"]
         .as_str()
         .expect("an owner");
@@ -274,6 +287,7 @@ fn create_objects(api: &ApiServer) -> [String; 7] {
         format!("{APPS}/deployments/web"),
         format!("{APPS}/replicasets/{replica_set}"),
         format!("{SHOP}/secrets/db"),
+        format!("{SHOP}/secrets/owned"),
         format!("{SHOP}/services/web"),
         format!("{SHOP}/serviceaccounts/default"),
         format!("{SHOP}/persistentvolumeclaims/data"),

@@ -3,7 +3,10 @@
 //! Kubernetes first marks a namespace as terminating, then deletes its objects, and deletes the namespace last. We
 //! restore the state just before the mark, since anything later would be deleted again. Values are written back byte for
 //! byte under their old keys, so objects that are compressed or encrypted work too. We only decode a value to order the
-//! objects and to warn of conflicts, and fall back on the name of its resource where we can't.
+//! objects and to warn of conflicts.
+//!
+//! The controllers keep running while we write, and would create anew whatever they miss. But the API server accepts no
+//! new object in a namespace that doesn't exist, so we write the namespace last.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,8 +38,8 @@ const PREREQUISITES: [&str; 10] = [
     CLAIMS,
     SERVICES,
 ];
-/// Resources whose objects usually have an owner.
-const DEPENDENTS: [&str; 3] = ["replicasets", "jobs", "controllerrevisions"];
+const CONTROLLERS_MAY_BE_FASTER: &str = "The namespace exists, so a controller may create an object anew before we have \
+    restored it. To prevent that, stop kube-controller-manager and your operators until this command has finished.";
 /// A chain of owners that is longer than this must be a cycle.
 const OWNERS_MAX: usize = 16;
 
@@ -64,18 +67,6 @@ struct Object {
     kv: KeyValue,
     /// Only the [`essentials`] of the object.
     fields: Value,
-}
-
-/// The order of objects that have the same owner or none, from first to last.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    /// An operator's custom resources often own objects of any other kind.
-    UnreadableCustomResource,
-    /// The resource at this position in [`PREREQUISITES`].
-    Prerequisite(usize),
-    Ordinary,
-    /// One of the [`DEPENDENTS`].
-    Dependent,
 }
 
 /// A key as it was at `revision`, which may be later than its last write.
@@ -184,20 +175,6 @@ impl Object {
             _ => self.owners().iter().any(|owner| owner["kind"] == "Pod"),
         }
     }
-
-    /// Where the object comes among those that have the same owner or none. The key breaks ties.
-    fn rank(&self) -> (Rank, &[u8]) {
-        let prerequisite = PREREQUISITES
-            .iter()
-            .position(|resource| *resource == self.resource);
-        let rank = match prerequisite {
-            Some(position) => Rank::Prerequisite(position),
-            None if self.resource.contains('/') && self.fields.is_null() => Rank::UnreadableCustomResource,
-            None if DEPENDENTS.contains(&self.resource.as_str()) => Rank::Dependent,
-            None => Rank::Ordinary,
-        };
-        (rank, &self.kv.key)
-    }
 }
 
 /// Who owns whom among the objects that we restore.
@@ -236,11 +213,15 @@ impl<'a> Ownership<'a> {
     }
 }
 
-/// Orders objects so that each follows its owners closely. The garbage collector deletes an object whose owner is
-/// missing, and a controller creates the objects that it misses, so it is best if both arrive in one transaction.
-fn in_order(objects: &[Object]) -> Vec<&Object> {
+/// Orders objects so that each comes right after its owners, since the garbage collector deletes an object whose owner
+/// is missing. Otherwise they keep the order of their creation, which puts owners first even if the objects are
+/// encrypted, unless one was adopted later.
+///
+/// If the namespace exists, nothing holds its pods back, so the [`PREREQUISITES`] go ahead.
+fn in_order(objects: &[Object], has_namespace: bool) -> Vec<&Object> {
+    let goes_ahead = |object: &Object| has_namespace && PREREQUISITES.contains(&object.resource.as_str());
     let mut ranked = Vec::from_iter(objects);
-    ranked.sort_by_key(|object| object.rank());
+    ranked.sort_by_key(|object| (!goes_ahead(object), object.kv.create_revision));
     let mut ownership = Ownership::default();
     for &object in &ranked {
         ownership.add(object);
@@ -311,6 +292,7 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
         namespace = surely_active(reader, namespace, &past, &mut plan)?;
     }
     let mut present = by_key(reader.live(keys::under(root.as_bytes(), keys::NOW), Some(&is_inside))?);
+    let has_namespace = current.is_some();
     present.extend(current.map(|kv| (kv.key.clone(), kv)));
     let objects = select(
         past.into_iter().filter_map(|kv| Object::new(&root, kv)).collect(),
@@ -321,11 +303,11 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
         .filter(|object| !present.contains_key(&object.kv.key))
         .collect();
     plan.warnings.extend(conflicts(reader, &root, &missing)?);
-    let mut ordered = vec![namespace];
-    ordered.extend(in_order(&objects).into_iter().map(|object| object.kv.clone()));
-    // As soon as the namespace exists, a controller creates a blank default account, which would lack its pull secrets.
-    let account = default_account(&root, name);
-    ordered.sort_by_key(|kv| kv.key != account.as_bytes());
+    if has_namespace && !missing.is_empty() {
+        plan.warnings.push(CONTROLLERS_MAY_BE_FASTER.to_owned());
+    }
+    let mut ordered = Vec::from_iter(in_order(&objects, has_namespace).iter().map(|it| it.kv.clone()));
+    ordered.insert(if has_namespace { 0 } else { ordered.len() }, namespace);
     let overwrites = reader.options.changed == Changed::Overwrite;
     reader.add_steps(&mut plan, ordered, present, overwrites)?;
     Ok(Undo {
@@ -334,11 +316,6 @@ pub(crate) fn plan(reader: &mut Reader<'_>, name: &str, revision: Option<i64>) -
         is_from_backups: reader.has_read_backups(),
         deleted,
     })
-}
-
-/// The key of the service account that every namespace has.
-fn default_account(root: &str, namespace: &str) -> String {
-    format!("{root}serviceaccounts/{namespace}/default")
 }
 
 /// Goes back from `revision` to the last revision at which the object at `key` wasn't visibly terminating.
@@ -368,7 +345,7 @@ fn before_encrypted_termination(
     name: &str,
     last: KeyAtRevision,
 ) -> Result<KeyAtRevision, Error> {
-    let account = default_account(root, name);
+    let account = format!("{root}serviceaccounts/{name}/default");
     // If the account still existed, this state is from an older backup, and the termination had not begun.
     if !reader
         .read(keys::only(account.as_bytes(), last.revision), None)?
@@ -623,19 +600,25 @@ mod tests {
         assert!(fields(json!({"metadata": {"uid": large}})).is_null());
     }
 
+    /// An object whose UID is its name.
+    fn object(resource: &str, name: &str, owners: &[&str]) -> Object {
+        let owners: Vec<_> = owners.iter().map(|uid| json!({"uid": uid})).collect();
+        let kv = KeyValue {
+            key: format!("/registry/{resource}/shop/{name}").into(),
+            value: json!({"metadata": {"uid": name, "ownerReferences": owners}})
+                .to_string()
+                .into(),
+            ..Default::default()
+        };
+        Object::new("/registry/", kv).unwrap()
+    }
+
+    fn names(objects: Vec<&Object>) -> String {
+        Vec::from_iter(objects.iter().map(|object| object.name.as_str())).join(" ")
+    }
+
     #[test]
     fn objects_follow_all_of_their_owners_and_cycles_are_kept() {
-        let object = |resource: &str, name: &str, owners: &[&str]| {
-            let owners: Vec<_> = owners.iter().map(|uid| json!({"uid": uid})).collect();
-            let kv = KeyValue {
-                key: format!("/registry/{resource}/shop/{name}").into(),
-                value: json!({"metadata": {"uid": name, "ownerReferences": owners}})
-                    .to_string()
-                    .into(),
-                ..Default::default()
-            };
-            Object::new("/registry/", kv).unwrap()
-        };
         let objects = [
             object("configmaps", "egg", &["hen"]),
             object("configmaps", "hen", &["egg"]),
@@ -647,15 +630,27 @@ mod tests {
             object("statefulsets", "db", &["operator"]),
             object("z.example.com/databases", "operator", &[]),
         ];
-        let names: Vec<_> = in_order(&objects)
-            .iter()
-            .map(|object| object.name.as_str())
-            .collect();
         assert_eq!(
-            names,
-            [
-                "token", "web", "web-1", "operator", "db", "shared", "db-1", "egg", "hen"
-            ]
+            names(in_order(&objects, true)),
+            "token web web-1 operator db shared db-1 egg hen"
         );
+    }
+
+    #[test]
+    fn encrypted_objects_keep_the_order_of_their_creation() {
+        let objects = [
+            ("persistentvolumeclaims", "data", 4),
+            ("secrets", "password", 2),
+            ("statefulsets", "db", 3),
+            ("z.example.com/databases", "operator", 1),
+        ]
+        .map(|(resource, name, created)| {
+            let mut encrypted = object(resource, name, &[]);
+            encrypted.fields = Value::Null;
+            encrypted.kv.create_revision = created;
+            encrypted
+        });
+        assert_eq!(names(in_order(&objects, false)), "operator password db data");
+        assert_eq!(names(in_order(&objects, true)), "password data operator db");
     }
 }

@@ -128,6 +128,13 @@ pub(crate) enum Action {
 }
 
 impl Step {
+    /// Whether the command asks the cluster to change its membership.
+    pub(crate) fn changes_membership(&self) -> bool {
+        let arguments = split_ctl(&self.command).map_or("", |(_, arguments)| arguments);
+        let verb = arguments.strip_prefix("member ");
+        verb.is_some_and(|verb| !verb.starts_with("list") && !verb.ends_with("--help"))
+    }
+
     /// Fills in the command for this kind of installation, or describes the action if it has no command.
     pub(crate) fn resolve(&mut self, kind: &Kind) {
         use installation::Step::{Do, Run};

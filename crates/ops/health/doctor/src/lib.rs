@@ -72,6 +72,10 @@ pub fn examine(cluster: &Cluster, scope: Scope) -> Report {
     for finding in &mut report.findings {
         let kind = cluster.kind_of(&finding.member);
         finding.steps.iter_mut().for_each(|step| step.resolve(&kind));
+        // Such a command would only time out. The `no-leader` check says how to regain a leader.
+        if !cluster.has_quorum() {
+            finding.steps.retain(|step| !step.changes_membership());
+        }
     }
     report
         .findings

@@ -213,20 +213,6 @@ fn down_with_raft(cluster: &Cluster, member: &Member) -> Finding {
     with_replacement(finding, cluster, member)
 }
 
-/// Adds a command that changes the membership, unless the cluster lacks the quorum to carry it out. The `no-leader`
-/// check then says how to regain a leader.
-pub(super) fn with_membership_change(
-    finding: Finding,
-    cluster: &Cluster,
-    command: String,
-    text: &str,
-) -> Finding {
-    match cluster.has_quorum() {
-        true => finding.run(command, text),
-        false => finding,
-    }
-}
-
 /// Another member that has moved to the peer URLs of `member`.
 pub(super) fn usurper_of<'a>(cluster: &'a Cluster, member: &Member) -> Option<&'a Member> {
     let mut others = cluster.members.iter();

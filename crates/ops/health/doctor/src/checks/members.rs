@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use types::{LogIndex, Revision};
 
-use super::availability::{usurper_of, with_handover, with_membership_change};
+use super::availability::{usurper_of, with_handover};
 use super::{Check, each};
 use crate::facts::{Cluster, DIFFERING_KEYS_MAX, Member};
 use crate::finding::{Action, Finding, Impact, Severity};
@@ -144,7 +144,7 @@ pub(super) const UNSTARTED: Check = Check {
                 None => {
                     let start = "Start it with an empty data directory and --initial-cluster-state=existing.";
                     let remove = format!("etcdctl member remove {:x}", member.id);
-                    with_membership_change(finding.advise(start), cluster, remove, "if you no longer need it")
+                    finding.advise(start).run(remove, "if you no longer need it")
                 }
             }
         });

@@ -7,7 +7,6 @@
 
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 
-use super::availability::with_membership_change;
 use super::{Check, quoted};
 use crate::facts::{Cluster, LocalSettings, Member};
 use crate::finding::{Action, Finding, Severity};
@@ -177,7 +176,7 @@ pub(super) const LEARNER: Check = Check {
             let finding = Finding::new(Severity::Warning, &learner.name, text)
                 .advise("While it is a learner, leave its peer URLs as they are until the migration is complete.");
             let promote = format!("etcdctl member promote {:x}", learner.id);
-            Some(with_membership_change(finding, cluster, promote, "if it is meant to vote"))
+            Some(finding.run(promote, "if it is meant to vote"))
         });
         Some(findings.collect())
     },

@@ -1,7 +1,6 @@
 //! Checks for read replicas, which only work while every member runs Mainstay.
 
 use super::Check;
-use super::availability::with_membership_change;
 use crate::facts::{Cluster, Member};
 use crate::finding::{Finding, Severity};
 
@@ -55,6 +54,6 @@ fn replicas(cluster: &Cluster) -> impl Iterator<Item = &Member> {
 fn with_removals(finding: Finding, cluster: &Cluster) -> Finding {
     replicas(cluster).fold(finding, |finding, replica| {
         let command = format!("etcdctl member remove {:x}", replica.id);
-        with_membership_change(finding, cluster, command, &format!("removes {}", replica.label()))
+        finding.run(command, format!("removes {}", replica.label()))
     })
 }

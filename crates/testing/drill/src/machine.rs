@@ -342,14 +342,20 @@ impl Machine {
         !writes_in(&self.disk()).is_empty()
     }
 
-    /// Copies the data directory at one instant, like a volume snapshot.
-    pub fn take_image(&mut self, image: &str) {
+    /// Runs `work` while the member is frozen.
+    pub fn while_frozen(&mut self, work: impl FnOnce(&Machine)) {
         let was_frozen = self.is_frozen;
         self.set_frozen(true);
+        work(self);
+        self.set_frozen(was_frozen);
+    }
+
+    /// Copies the data directory at one instant, like a volume snapshot.
+    pub fn take_image(&mut self, image: &str) {
         // The member may still complete a rename after it has been sent the signal.
         let copy = format!("(rm -rf {image}; cp -a --sparse=always data {image})");
-        self.sh(&format!("{copy} || {copy} || {}", self.volume.has_bad_sector));
-        self.set_frozen(was_frozen);
+        let script = format!("{copy} || {copy} || {}", self.volume.has_bad_sector);
+        self.while_frozen(|machine| machine.sh(&script));
     }
 
     /// Runs an operator's command, which finds the member's flags in a systemd unit. Returns whether it succeeded

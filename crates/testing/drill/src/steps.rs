@@ -266,17 +266,22 @@ fn act(world: &mut World, verb: &str, at: usize) {
 
 /// Changes the value of the first write in the data file. etcd wouldn't notice, so its members are spared.
 fn damage(world: &mut World, at: usize) {
-    let (path, value) = (
-        world.machines[at].disk().join("member/snap/db"),
-        format!("<drill {FIRST_WRITE}>"),
-    );
-    let (Ok(bytes), Ok(file)) = (fs::read(&path), File::options().write(true).open(&path)) else {
+    let path = world.machines[at].disk().join("member/snap/db");
+    let value = format!("<drill {FIRST_WRITE}>");
+    let file = File::options().write(true).open(&path).ok();
+    let Some(file) = file.filter(|_| !world.is_etcd(at)) else {
         return;
     };
-    if !world.is_etcd(at) {
+    let mut is_readable = false;
+    // Some copies are on free pages, which a running member could reuse between our search and our write.
+    world.machines[at].while_frozen(|_| {
+        let Ok(bytes) = fs::read(&path) else { return };
+        is_readable = true;
         for at in (0..bytes.len()).filter(|at| bytes[*at..].starts_with(value.as_bytes())) {
             file.write_all_at(b"D", at as u64 + 1).expect("written");
         }
+    });
+    if is_readable {
         world.record_loss([FIRST_WRITE], excuses::DAMAGED);
     }
 }

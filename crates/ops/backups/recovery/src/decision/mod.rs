@@ -70,6 +70,10 @@ pub enum Purpose {
     Replacement,
 }
 
+/// Labels for URLs that came from the operator's flags, shown in place of a member name.
+pub const JOIN: &str = "--join";
+pub const ENDPOINTS: &str = "--endpoints";
+
 /// The result of a request to one URL.
 #[derive(Clone, Debug)]
 pub struct Probe {
@@ -174,12 +178,11 @@ pub struct Answers {
 }
 
 impl Situation {
-    /// Labels each probe with the member that it has reached, where the URL alone doesn't tell. That is the case if
-    /// several members advertise the same client URL, as behind a load balancer, and for the URLs that the operator has
-    /// given, whose probes have the label `given`.
-    pub fn attribute_probes(&mut self, given: &str) {
+    /// Works out which member answered each probe, and labels the probe with it. The URL alone doesn't tell if it came
+    /// from [`ENDPOINTS`], or if several members advertise it, as they do behind a load balancer.
+    pub fn attribute_probes(&mut self) {
         for probe in &mut self.probes {
-            let is_given = probe.member == given;
+            let is_given = probe.member == ENDPOINTS;
             let is_its = |member: &&Member| {
                 let has_url = member.client_urls.contains(&probe.url);
                 match probe.response {

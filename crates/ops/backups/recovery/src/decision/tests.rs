@@ -319,8 +319,7 @@ fn the_url_of_an_old_member_cannot_be_declared_unrelated() {
 
 #[test]
 fn only_running_voters_make_a_quorum() {
-    // Each row says whether the member 2 is a learner, and lists the probes that got a response. A probe has the member
-    // that it was meant for, its URL, and the ID that it got. All members advertise the client URL "balancer".
+    // Columns: whether member 2 is a learner, the answered probes as (label, URL, member ID), and the refusal.
     let both = || Refusal::Running("1, 2".into());
     #[rustfmt::skip]
     let table: [(bool, &[_], Refusal); 7] = [
@@ -330,7 +329,7 @@ fn only_running_voters_make_a_quorum() {
         (false, &[("1", "a", Some(1)), ("2", "b", Some(1))], both()),
         (false, &[("1", "a", None), ("1", "balancer", Some(2)), ("2", "b", None)], Refusal::HasQuorum),
         (false, &[("1", "balancer", Some(2)), ("2", "b", None)], Refusal::Running("2".into())),
-        (false, &[("given", "a", Some(1)), ("2", "b", None)], Refusal::HasQuorum),
+        (false, &[(ENDPOINTS, "a", Some(1)), ("2", "b", None)], Refusal::HasQuorum),
     ];
     for (is_learner, probes, expected) in table {
         let mut seen = Situation::default();
@@ -352,7 +351,7 @@ fn only_running_voters_make_a_quorum() {
                 has_leader: false,
             },
         }));
-        seen.attribute_probes("given");
+        seen.attribute_probes();
         assert_eq!(seen.check_stopped(), Err(expected), "{probes:?}");
     }
 }

@@ -16,16 +16,13 @@ use tokio::time::timeout;
 use types::{ClusterId, LogIndex, MemberId, Revision};
 
 use super::Recovery;
-use crate::decision::{Probe, Response};
+use crate::decision::{ENDPOINTS, JOIN, Probe, Response};
 use crate::members::label;
 
 /// Longer member lists are truncated, to bound the number of connections that a response can make us open.
 const MEMBERS_MAX: usize = 64;
 /// The number of probing rounds. The second round probes the members that we only learned about in the first round.
 const ROUNDS: usize = 2;
-/// Labels for URLs that came from the operator's flags, shown in place of a member name.
-const JOIN: &str = "--join";
-const ENDPOINTS: &str = "--endpoints";
 
 #[derive(Clone, Copy)]
 enum Port {
@@ -74,7 +71,7 @@ impl Recovery<'_> {
                 self.seen.probes.push(probe);
             }
         }
-        self.seen.attribute_probes(ENDPOINTS);
+        self.seen.attribute_probes();
         self.seen.probes.sort_by_key(|probe| probe.member.clone());
         if self.seen.local.commit().is_some() {
             let members = self

@@ -300,7 +300,7 @@ impl Scheduler {
             .min(cx.options.schedule.interval());
         // List the target again, because the backup may no longer be needed after the pause. That clears the failure.
         self.list_at = cx.now.monotonic;
-        // A member that stops abandons its backup on purpose, and won't retry it.
+        // A member that stops, for whatever reason, cuts its backup short and won't retry it.
         if !cx.seen.is_stopped {
             cx.outputs.push(Output::Failed(Lane::Backup, error, pause));
         }

@@ -211,7 +211,9 @@ impl Operator<'_> {
         };
         let output = output.unwrap_or_default();
         let tip = output.split_once("tip: ").map_or(&output[..], |(_, tip)| tip);
-        let before_choice = output.split_once(" selects that data").map(|(before, _)| before);
+        let choice = output.split_once(" selects that data");
+        let choice = choice.or(output.split_once(" selects the earlier history"));
+        let before_choice = choice.map(|(before, _)| before);
         let cluster = output
             .split_once("choose one of the clusters")
             .and_then(|(_, list)| list.split("  --").nth(1)?.split(' ').next());

@@ -154,8 +154,9 @@ impl Restorer<'_> {
             if rival == newest {
                 return Err(Error::Settings(format!(
                     "this cluster has two histories, because a member went on without the data of {rival}, and the \
-                     target doesn't have the later one yet. If that member still runs, save its data with 'mainstay \
-                     backup now'. Otherwise, {} selects the earlier history",
+                     target doesn't have the later one yet. If the cluster still works, save its data with 'mainstay \
+                     backup now'. If it has lost its quorum, run 'mainstay recover --no-backup --dry-run' on a member \
+                     that has the data. If none has, {} selects the earlier history",
                     self.inventory.flag_for(rival)
                 )));
             }

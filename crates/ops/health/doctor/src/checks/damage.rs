@@ -80,8 +80,11 @@ fn damaged_data_file(member: &Member) -> Option<Finding> {
             Action::Status,
             "on its machine. Its log says what the repair is waiting for",
         )
-        .advise("With one or two voters, a restart repairs it at once. Without a good copy, don't restart it, because it may not \
-             serve again. See docs/runbooks/corruption.md.");
+        .advise(
+            "If the cluster can't do without it although all members are running, restart it to repair it at once. \
+             Writes pause meanwhile. Without a good copy, don't restart it, because it may not serve again. See \
+             docs/runbooks/corruption.md.",
+        );
     Some(finding)
 }
 

@@ -547,7 +547,7 @@ fn a_namespace_is_written_after_its_objects() {
     let (shell, _server, _member) = alone("undo-order", &[]);
     let revision = shell.put(r#"/registry/namespaces/shop={"metadata":{}} /registry/secrets/shop/a=x"#);
     let undo = format!("undo --namespace=shop --revision={revision} --yes");
-    let warning = "a controller may create an object anew";
+    let warning = "a controller may replace a missing object";
     shell.ok("del /registry/ --prefix");
     assert!(!shell.ok(&undo).contains(warning));
     let oldest = shell.ok("ctl get /registry/ --prefix --keys-only --sort-by=CREATE --limit=1");

@@ -125,11 +125,12 @@ fn restore(storage: Storage, compacts: bool, expected: &[&str]) {
     let order = [
         "serviceaccounts/shop/default",
         "deployments/shop/web",
+        "secrets/shop/adopted",
         "secrets/shop/owned",
         "namespaces/shop",
     ];
     assert!(
-        order.map(created_at).is_sorted(),
+        order.map(created_at).is_sorted_by(|a, b| a < b),
         "a controller could have replaced or deleted an object"
     );
     eventually("the API server serves the objects", || {
@@ -248,7 +249,7 @@ fn service() -> Value {
 }
 
 /// Fills the namespace, and returns the paths of the objects that must come back.
-fn create_objects(api: &ApiServer) -> [String; 8] {
+fn create_objects(api: &ApiServer) -> [String; 9] {
     let named = |name: &str| json!({"metadata": {"name": name}});
     for name in ["shop", "bank"] {
         api.write("POST", "/api/v1/namespaces", &named(name));
@@ -266,6 +267,12 @@ fn create_objects(api: &ApiServer) -> [String; 8] {
     let claim = json!({"metadata": {"name": "data"},
         "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}, "volumeName": "disk"}});
     api.write("POST", &format!("{SHOP}/persistentvolumeclaims"), &claim);
+    let adopted = format!("{SHOP}/secrets/adopted");
+    api.write(
+        "POST",
+        &format!("{SHOP}/secrets"),
+        &json!({"metadata": {"name": "adopted"}}),
+    );
     let deployment = json!({"metadata": {"name": "web"}, "spec": {
         "replicas": 2, "selector": {"matchLabels": {"app": "web"}},
         "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web", "image": "web"}]}}}});
@@ -277,8 +284,9 @@ fn create_objects(api: &ApiServer) -> [String; 8] {
     });
     let uid = api.get(&format!("{APPS}/deployments/web"))["metadata"]["uid"].take();
     let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web", "uid": uid});
-    let owned = json!({"metadata": {"name": "owned", "ownerReferences": [owner]}});
-    api.write("POST", &format!("{SHOP}/secrets"), &owned);
+    let owned = |name| json!({"metadata": {"name": name, "ownerReferences": [owner]}});
+    api.write("POST", &format!("{SHOP}/secrets"), &owned("owned"));
+    api.write("PUT", &adopted, &owned("adopted"));
     let replica_set = pod["metadata"]["ownerReferences"][0]["name"]
         .as_str()
         .expect("an owner");
@@ -286,6 +294,7 @@ fn create_objects(api: &ApiServer) -> [String; 8] {
         SHOP.to_owned(),
         format!("{APPS}/deployments/web"),
         format!("{APPS}/replicasets/{replica_set}"),
+        adopted,
         format!("{SHOP}/secrets/db"),
         format!("{SHOP}/secrets/owned"),
         format!("{SHOP}/services/web"),

@@ -5,8 +5,8 @@
 //! byte under their old keys, so objects that are compressed or encrypted work too. We only decode a value to order the
 //! objects and to warn of conflicts.
 //!
-//! The controllers keep running while we write, and would create anew whatever they miss. But the API server accepts no
-//! new object in a namespace that doesn't exist, so we write the namespace last.
+//! The controllers keep running while we write, and replace any object that they find missing. But the API server accepts
+//! no new object in a namespace that doesn't exist, so we write the namespace last.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,7 +38,9 @@ const PREREQUISITES: [&str; 10] = [
     CLAIMS,
     SERVICES,
 ];
-const CONTROLLERS_MAY_BE_FASTER: &str = "The namespace exists, so a controller may create an object anew before we have \
+/// Resources whose objects are often adopted by a younger owner, and hardly ever own anything but pods.
+const OFTEN_ADOPTED: [&str; 4] = ["controllerrevisions", "replicasets", "secrets", CLAIMS];
+const CONTROLLERS_MAY_BE_FASTER: &str = "The namespace exists, so a controller may replace a missing object before we have \
     restored it. To prevent that, stop kube-controller-manager and your operators until this command has finished.";
 /// A chain of owners that is longer than this must be a cycle.
 const OWNERS_MAX: usize = 16;
@@ -67,6 +69,14 @@ struct Object {
     kv: KeyValue,
     /// Only the [`essentials`] of the object.
     fields: Value,
+}
+
+/// Where [`in_order`] puts an object that has no known owner.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    First,
+    Ordinary,
+    Last,
 }
 
 /// A key as it was at `revision`, which may be later than its last write.
@@ -214,14 +224,18 @@ impl<'a> Ownership<'a> {
 }
 
 /// Orders objects so that each comes right after its owners, since the garbage collector deletes an object whose owner
-/// is missing. Otherwise they keep the order of their creation, which puts owners first even if the objects are
-/// encrypted, unless one was adopted later.
+/// is missing. We can't see the owners of an encrypted object, but they are older than it unless they have adopted it.
+/// So we otherwise keep the order of creation, with the [`OFTEN_ADOPTED`] resources at the end.
 ///
-/// If the namespace exists, nothing holds its pods back, so the [`PREREQUISITES`] go ahead.
+/// If the namespace exists, pods can start at any moment, so the [`PREREQUISITES`] come first.
 fn in_order(objects: &[Object], has_namespace: bool) -> Vec<&Object> {
-    let goes_ahead = |object: &Object| has_namespace && PREREQUISITES.contains(&object.resource.as_str());
+    let rank = |resource: &str| match resource {
+        _ if has_namespace && PREREQUISITES.contains(&resource) => Rank::First,
+        _ if OFTEN_ADOPTED.contains(&resource) => Rank::Last,
+        _ => Rank::Ordinary,
+    };
     let mut ranked = Vec::from_iter(objects);
-    ranked.sort_by_key(|object| (!goes_ahead(object), object.kv.create_revision));
+    ranked.sort_by_key(|object| (rank(&object.resource), object.kv.create_revision));
     let mut ownership = Ownership::default();
     for &object in &ranked {
         ownership.add(object);
@@ -637,12 +651,14 @@ mod tests {
     }
 
     #[test]
-    fn encrypted_objects_keep_the_order_of_their_creation() {
+    fn encrypted_objects_follow_their_likely_owners() {
         let objects = [
-            ("persistentvolumeclaims", "data", 4),
-            ("secrets", "password", 2),
-            ("statefulsets", "db", 3),
-            ("z.example.com/databases", "operator", 1),
+            ("configmaps", "settings", 5),
+            ("controllerrevisions", "db-1", 3),
+            ("persistentvolumeclaims", "data", 2),
+            ("secrets", "password", 1),
+            ("statefulsets", "db", 6),
+            ("z.example.com/databases", "operator", 4),
         ]
         .map(|(resource, name, created)| {
             let mut encrypted = object(resource, name, &[]);
@@ -650,7 +666,13 @@ mod tests {
             encrypted.kv.create_revision = created;
             encrypted
         });
-        assert_eq!(names(in_order(&objects, false)), "operator password db data");
-        assert_eq!(names(in_order(&objects, true)), "password data operator db");
+        assert_eq!(
+            names(in_order(&objects, false)),
+            "operator settings db password data db-1"
+        );
+        assert_eq!(
+            names(in_order(&objects, true)),
+            "password data settings operator db db-1"
+        );
     }
 }

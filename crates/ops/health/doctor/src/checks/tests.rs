@@ -1413,12 +1413,21 @@ fn no_check_advises_a_membership_change_without_a_leader() {
 }
 
 #[test]
-fn a_member_that_is_down_can_be_replaced() {
-    let mut cluster = healthy();
-    cluster.members[2].status = None;
-    let findings = examine(&cluster).findings;
-    let mut steps = findings.iter().flat_map(|finding| &finding.steps);
-    assert!(steps.any(|step| step.command.contains("member replace")));
+fn a_member_is_removed_only_while_there_is_a_leader() {
+    let removes = |leader: u64| {
+        let mut cluster = healthy();
+        cluster.members[2].status = None;
+        (0..2).for_each(|at| status(&mut cluster, at).leader = leader);
+        let steps = examine(&cluster)
+            .findings
+            .into_iter()
+            .flat_map(|finding| finding.steps);
+        steps
+            .into_iter()
+            .any(|step| step.command.contains("member replace"))
+    };
+    assert!(removes(1));
+    assert!(!removes(0));
 }
 
 #[test]

@@ -211,8 +211,7 @@ impl Operator<'_> {
         };
         let output = output.unwrap_or_default();
         let tip = output.split_once("tip: ").map_or(&output[..], |(_, tip)| tip);
-        let choice = output.split_once(" selects that data");
-        let choice = choice.or(output.split_once(" selects the earlier history"));
+        let choice = output.split_once(" selects the earlier history");
         let before_choice = choice.map(|(before, _)| before);
         let cluster = output
             .split_once("choose one of the clusters")

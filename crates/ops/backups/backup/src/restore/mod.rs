@@ -164,7 +164,7 @@ impl Restorer<'_> {
             let cluster_id = self.archive.cluster_id;
             let later = inventory.flag_for(newest);
             let choice = match inventory.flag_for_lost(rival) {
-                Some(earlier) => format!("{earlier} selects that data, and {later}"),
+                Some(earlier) => format!("{earlier} selects the earlier history, and {later}"),
                 None => format!("The backups of that data have been deleted. {later} selects"),
             };
             return Err(Error::Settings(format!(

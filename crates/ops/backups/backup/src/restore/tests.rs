@@ -845,7 +845,7 @@ fn a_lost_history_is_only_offered_while_it_has_a_backup() {
     old.archive.record_loss(loss).unwrap();
     new.archive.location = old.archive.location.clone();
     new.back_up(30, true);
-    new.refuses(&Moment::Latest, "selects that data");
+    new.refuses(&Moment::Latest, "selects the earlier history");
     old.archive.delete(&inventory.catalog.entries[0]).unwrap();
     new.refuses(&Moment::Latest, "The backups of that data have been deleted");
 }

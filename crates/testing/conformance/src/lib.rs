@@ -714,16 +714,22 @@ impl Server {
     /// Stops the process, runs `work` once all its threads have come to rest, and lets the process continue.
     pub fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
         self.signal("STOP");
-        eventually("all threads have stopped", || {
-            let threads =
-                fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("the process exists");
-            let mut states =
-                threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
-            states.all(|stat| stat.contains(") T ")).then_some(())
-        });
+        self.wait_for_thread_states("T");
         let result = work();
         self.signal("CONT");
         result
+    }
+
+    /// Waits until each thread is in one of the `states`, which are letters as in `proc_pid_stat(5)`. Panics after 60 s.
+    pub fn wait_for_thread_states(&self, states: &str) {
+        let has_state = |stat: String| states.chars().any(|state| stat.contains(&format!(") {state} ")));
+        eventually(&format!("all threads are in one of the states {states}"), || {
+            let threads =
+                fs::read_dir(format!("/proc/{}/task", self.child.id())).expect("the process exists");
+            let mut stats =
+                threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+            stats.all(has_state).then_some(())
+        });
     }
 
     /// Waits until the server exits by itself. Panics after 60 s.

@@ -346,6 +346,12 @@ impl Machine {
     pub fn while_frozen(&mut self, work: impl FnOnce(&Machine)) {
         let was_frozen = self.is_frozen;
         self.set_frozen(true);
+        if self.is_running()
+            && let Some(server) = &self.server
+        {
+            // A thread may also be held by `strace`, be stuck in a target that hangs, or have ended.
+            server.wait_for_thread_states("TtDZ");
+        }
         work(self);
         self.set_frozen(was_frozen);
     }

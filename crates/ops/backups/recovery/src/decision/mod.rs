@@ -178,8 +178,8 @@ pub struct Answers {
 }
 
 impl Situation {
-    /// Works out which member answered each probe, and labels the probe with it. The URL alone doesn't tell if it came
-    /// from `--endpoints`, or if several members advertise it, as they do behind a load balancer.
+    /// Works out which member answered each probe, and labels the probe with it. The URL alone isn't enough when it
+    /// comes from `--endpoints`, or when several members advertise it, as they do behind a load balancer.
     pub fn attribute_probes(&mut self) {
         for probe in &mut self.probes {
             let is_given = probe.member == ENDPOINTS;

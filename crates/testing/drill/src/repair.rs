@@ -96,6 +96,16 @@ fn revisions_of_one_write<'a>(addresses: impl Iterator<Item = &'a String> + Clon
     addresses.map(read).collect()
 }
 
+/// If `output` says that the `--at` in `line` can't be restored, returns `line` with the moment that it offers instead.
+fn with_closest_moment(line: &str, output: &str) -> Option<String> {
+    let (_, offer) = output.split_once(" closest earlier ")?;
+    let offered = offer
+        .split([' ', ',', '\n'])
+        .find(|word| word.starts_with("--"))?;
+    let asked = line.split(' ').find(|word| word.starts_with("--at="))?;
+    Some(line.replace(asked, offered))
+}
+
 impl Operator<'_> {
     fn waits_for_health(&mut self) -> bool {
         (0..PATIENCE).any(|_| {
@@ -226,7 +236,8 @@ impl Operator<'_> {
                     .filter(|flag| !flag.starts_with("unrelated"))
             });
         let with_flag = with_flag.map(|flag| (at, format!("{line} --{flag}")));
-        let mut next = Vec::from_iter(self.here(at, tip).into_iter().chain(with_flag));
+        let earlier = with_closest_moment(&line, &output).map(|line| (at, line));
+        let mut next = Vec::from_iter(earlier.into_iter().chain(self.here(at, tip)).chain(with_flag));
         // An operator who has named the cluster to join has made up their mind.
         next.sort_by_key(|next| !(line.contains("rejoin http") && next.1.contains("--accept-loss")));
         next.sort_by_key(|next| self.taken.contains_key(next));
@@ -350,5 +361,26 @@ impl Operator<'_> {
             places.into_iter().map(move |at| (at, command.clone()))
         };
         commands.flat_map(places).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_operator_settles_for_the_closest_moment() {
+        let line = "mainstay recover --at=2027-01-05T20:17:19Z --dry-run";
+        for output in [
+            "the history has forked. The closest earlier one is --revision=7, of 2027-01-05T20:16:27Z\n",
+            "the log archive does not cover that time; the closest earlier moment is --revision=7\n",
+        ] {
+            let next = with_closest_moment(line, output);
+            assert_eq!(next.as_deref(), Some("mainstay recover --revision=7 --dry-run"));
+        }
+        assert_eq!(
+            with_closest_moment(line, "To carry out the plan, drop --dry-run"),
+            None
+        );
     }
 }

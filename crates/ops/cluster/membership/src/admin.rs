@@ -484,6 +484,9 @@ impl Admin {
                 "another learner must be promoted or removed first; to see it, run: {} member list -w table",
                 self.program()
             )),
+            _ if error.is_one_of(&[error::MEMBER_NOT_LEARNER]) => {
+                Error::Temporary("the member list doesn't show the promotion yet".to_owned())
+            }
             _ => Error::Temporary(text),
         }
     }

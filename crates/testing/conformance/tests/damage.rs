@@ -13,6 +13,9 @@ use conformance::{Harness, Member, Program, Stop, eventually, page, run};
 const VALUE: &str = "needle-in-the-haystack";
 const FIRST_SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
 const OFTEN: &str = "--data-check-interval=1s";
+const SHORT_LOG: [&str; 2] = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
+/// A transaction whose outcome depends on the value of "cold".
+const COLD_TXN: &str = "value(\"cold\") > \"a\"\n\nput outcome right\n\nput outcome wrong\n\n";
 
 /// Starts a cluster with one value that fills a page, so that later writes leave that page alone. A restored cluster has
 /// a WAL that doesn't reach back to that write.
@@ -217,7 +220,7 @@ fn outvoted_data_stops_nobody_and_outlasts_a_snapshot() {
     cluster.wait(0);
     [1, 0, 2].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
     for at in [0, 2] {
-        cluster.spawn(at, &["--snapshot-count=5", "--snapshot-catchup-entries=1"]);
+        cluster.spawn(at, &SHORT_LOG);
     }
     (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
     cluster.spawn(1, &[]);
@@ -545,12 +548,11 @@ fn repair_from_backups(cluster: &mut Cluster, target: &str) {
 /// Starts three members, of which m2 has stopped and would need a snapshot.
 fn start_with_straggler<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> {
     let mut cluster = Cluster::own(harness, name, 3);
-    // With these flags from the start, m2 might be sent a snapshot before it stops. The leader would then keep the later
+    // With a short log from the start, m2 might be sent a snapshot before it stops. The leader would then keep the later
     // entries for it.
-    let flags = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
     cluster.start_all();
     [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Kill));
-    (0..2).for_each(|at| cluster.spawn(at, &flags));
+    (0..2).for_each(|at| cluster.spawn(at, &SHORT_LOG));
     cluster.wait(0);
     cluster.ctl_until_success(0, &["put", "key", &format!("{VALUE:<4000}")]);
     (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
@@ -572,14 +574,36 @@ fn an_empty_file_is_replaced_even_right_after_a_snapshot_from_the_leader() {
 }
 
 #[test]
-fn a_leader_does_not_wait_for_a_quorum_that_needs_its_snapshot() {
+fn a_damaged_leader_rebuilds_the_snapshot_that_its_quorum_needs() {
     let harness = Harness::find();
     let mut cluster = start_with_straggler(&harness, "damage-stuck");
     cluster.stop(1, Stop::Kill);
     damage(&cluster, 0);
     cluster.spawn(2, &[]);
-    wait_for_log(&mut cluster, 0, "repaired the data file");
     assert_serves_the_value(&cluster, 2);
+    let log = cluster.server(0).log();
+    assert!(log.contains("rebuilt the damaged data file") && !log.contains("stopping to repair"));
+}
+
+#[test]
+fn two_damaged_members_bring_the_third_up_to_date_from_their_backups() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-two", 3, true);
+    let target = start_backups(&mut cluster, &[]);
+    [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
+    let flags = [&SHORT_LOG[..], &[&target, "--backup-log-interval=1s", OFTEN]].concat();
+    (0..2).for_each(|at| cluster.spawn(at, &flags));
+    cluster.wait(0);
+    (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
+    for at in 0..2 {
+        damage(&cluster, at);
+        wait_for_metric(&cluster, at, "mainstay_data_file_damaged 1");
+    }
+    cluster.spawn(2, &[]);
+    assert_serves_the_value(&cluster, 2);
+    assert!(cluster.ctl(2, &["get", "next14"]).contains("next14"));
+    (0..2).for_each(|at| wait_for_log(&mut cluster, at, "repaired the data file"));
+    cluster.agree(&cluster.all());
 }
 
 #[test]
@@ -1136,8 +1160,13 @@ fn a_member_that_needs_a_damaged_page_for_an_entry_goes_on_voting() {
     let mut cluster = start_beyond_repair(&harness, "damage-sidelined", 1);
     cluster.make_leader(0);
     cluster.stop(2, Stop::Term);
-    let txn = "value(\"cold\") > \"a\"\n\nput outcome right\n\nput outcome wrong\n\n";
-    assert_fails(&cluster, 0, &["txn"], txn, "serves no data until it is repaired");
+    assert_fails(
+        &cluster,
+        0,
+        &["txn"],
+        COLD_TXN,
+        "serves no data until it is repaired",
+    );
     for key in ["before-its-restart", "after-its-restart"] {
         wait_for_metric(&cluster, 0, "mainstay_sidelined 1");
         wait_for_metric(&cluster, 1, "etcd_server_is_leader 1");
@@ -1170,6 +1199,41 @@ fn a_member_that_needs_a_damaged_page_for_an_entry_goes_on_voting() {
 }
 
 #[test]
+fn a_sidelined_member_repairs_itself_if_no_other_member_can_serve() {
+    let harness = Harness::find();
+    // With one damaged member, the quorum needs its snapshot. With two, the quorum consists of sidelined members.
+    for damaged in 1..=2 {
+        let mut cluster = start_beyond_repair(&harness, &format!("damage-no-server-{damaged}"), 0);
+        [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
+        (0..2).for_each(|at| cluster.spawn(at, &[&SHORT_LOG[..], &["--auto-repair-limit=1"]].concat()));
+        cluster.wait(0);
+        (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
+        (0..damaged).for_each(|at| damage(&cluster, at));
+        assert_fails(
+            &cluster,
+            0,
+            &["txn"],
+            COLD_TXN,
+            "serves no data until it is repaired",
+        );
+        if damaged == 1 {
+            cluster.stop(1, Stop::Kill);
+            cluster.spawn(2, &[]);
+        }
+        eventually("a member serves the outcome", || {
+            let get = |at| {
+                cluster
+                    .try_ctl(at, &["get", "outcome", "--command-timeout=1s"], "")
+                    .1
+            };
+            (0..damaged)
+                .map(get)
+                .find(|text| text.starts_with("outcome\nright\n"))
+        });
+    }
+}
+
+#[test]
 fn a_snapshot_from_the_leader_does_not_overwrite_a_damaged_file() {
     let harness = Harness::find();
     // Without a checkpoint, the member starts sidelined, and installs the snapshot during another start.
@@ -1180,7 +1244,7 @@ fn a_snapshot_from_the_leader_does_not_overwrite_a_damaged_file() {
             wait_for_log(&mut cluster, 0, "saved an index checkpoint");
         }
         (0..3).for_each(|at| cluster.stop(at, Stop::Term));
-        (1..3).for_each(|at| cluster.spawn(at, &["--snapshot-count=5", "--snapshot-catchup-entries=1"]));
+        (1..3).for_each(|at| cluster.spawn(at, &SHORT_LOG));
         (0..15).for_each(|n| cluster.put(1, &format!("next{n}")));
         cluster.spawn(0, &[]);
         assert!(cluster.ctl_until_success(0, &["get", "cold"]).contains(VALUE));

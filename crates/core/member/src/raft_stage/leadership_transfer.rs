@@ -101,6 +101,11 @@ impl DiskFullTransfer {
         self.not_before.get(&id).is_none_or(|until| *until <= self.now)
     }
 
+    /// Whether we have taken over from member `id`, or have tried to hand over to it.
+    fn has_tried(&self, id: MemberId) -> bool {
+        self.not_before.contains_key(&id)
+    }
+
     /// Records the start of a transfer to member `id`.
     fn begin(&mut self, id: MemberId) {
         self.not_before.retain(|_, until| *until > self.now);
@@ -191,12 +196,13 @@ impl RaftStage {
     /// though others may have room. As a follower it can keep applying entries in memory.
     ///
     /// A stalled data file is treated the same way, since the leader would refuse proposals once its uncommitted
-    /// changes reached their memory limit. So is a leader whose data is disputed or damaged, and can't send anybody its data.
+    /// changes reached their memory limit. So is a leader whose data is disputed or damaged, and can't simply send it.
     pub(super) fn transfer_from_unwritable_data_file(&mut self, router: &dyn Router) {
         let soft_state = self.raft.soft_state();
         let leader = Some(soft_state.leader).filter(|id| *id != MemberId::NONE);
         let counters = &self.shared.counters;
-        let is_in_doubt = counters.is_in_minority.get() > 0 || counters.data_file_damaged.get() > 0;
+        let is_damaged = counters.data_file_damaged.get() > 0;
+        let is_in_doubt = counters.is_in_minority.get() > 0 || is_damaged;
         // If the WAL hangs too, `transfer_from_stalled_disk` knows better whether the others' disks work.
         let is_stalled = self.shared.raft_status.data_file_is_stalled()
             && self.inflight_writes.stalled_ticks() <= self.election_ticks;
@@ -215,8 +221,15 @@ impl RaftStage {
             return;
         }
         let status = self.raft.status();
-        let may_pick =
-            |peer: &raft::PeerStatus| peer.recent_active && self.disk_full_transfer.may_pick(peer.id);
+        // A damaged leader may need minutes to rebuild a snapshot, and a new leader would have to start over. So it
+        // only gives up that work for a member that may do better.
+        let gets_snapshot = |peer: &raft::PeerStatus| peer.state == raft::PeerState::Snapshot;
+        let is_busy = is_damaged && !self.file_full && !is_stalled && status.peers.iter().any(gets_snapshot);
+        let transfers = &self.disk_full_transfer;
+        let may_pick = |peer: &raft::PeerStatus| {
+            let is_no_better = gets_snapshot(peer) || transfers.has_tried(peer.id);
+            peer.recent_active && transfers.may_pick(peer.id) && !(is_busy && is_no_better)
+        };
         let Some(transferee) = pick_transferee(&status, may_pick) else {
             return;
         };

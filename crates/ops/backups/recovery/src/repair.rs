@@ -447,19 +447,47 @@ impl<'a> Repair<'a> {
             return Ok(());
         }
         // Only a trial proves that the WAL or the backups give the right result.
-        let copy = match self.replay_everything() {
-            Ok(copy) => copy,
-            Err(in_wal) => {
-                let mut obstacles = vec![in_wal];
-                obstacles.extend(answers.into_iter().filter_map(Result::err));
-                self.restore_as_last_resort(sources, obstacles)?
-            }
-        };
+        let copy = self.rebuild(sources, answers.into_iter().filter_map(Result::err))?;
         // The whole cluster waits for the repair of its only voter, so that shouldn't do the work again.
         if !self.is_only_voter() || self.dirs.rename(&copy, &self.trial_file()).is_err() {
             self.remove(&copy);
         }
         Ok(())
+    }
+
+    /// Rebuilds the data file `rows` of a running member from its WAL or the backups, so that it can be sent as a snapshot.
+    /// The result ends with the same entry as `rows`, which must be no newer than this `Repair`. It is checked like the
+    /// copy for a repair, and its file has no name, so the space is free again once the result is dropped.
+    pub fn rebuild_snapshot(
+        mut self,
+        sources: &mut dyn Sources,
+        rows: &bbolt::Snapshot,
+    ) -> Result<bbolt::Snapshot, Obstacle> {
+        let end = schema::consistent_index(rows).map_err(Error::from)?;
+        self.live = Some(rows.clone());
+        // The backups may have gone on since, and a restore mustn't go beyond `rows`.
+        self.committed = end;
+        let path = self.rebuild(sources, [])?;
+        let opened = self.dirs.open_read_only(&path);
+        self.remove(&path);
+        let copy = opened.map_err(Error::from)?.snapshot();
+        match replay::applied_in(&copy) == Some(end.0) {
+            true => Ok(copy),
+            false => Err(Obstacle::passing(
+                "the copy ends with another entry than the data file",
+            )),
+        }
+    }
+
+    /// Gets a good copy from the WAL, or else from the backups. If both fail, the error also lists the other `obstacles`.
+    fn rebuild(
+        &self,
+        sources: &mut dyn Sources,
+        obstacles: impl IntoIterator<Item = Obstacle>,
+    ) -> Result<PathBuf, Obstacle> {
+        self.replay_everything().or_else(|in_wal| {
+            self.restore_as_last_resort(sources, [in_wal].into_iter().chain(obstacles).collect())
+        })
     }
 
     /// Where a running member leaves the result of a successful trial. Any start but that of its repair removes it.

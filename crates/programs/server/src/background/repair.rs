@@ -1,7 +1,7 @@
 //! The sockets and threads around `recovery::repair`, with which a member replaces its damaged data file.
 //!
 //! A repair always happens during a start, before the member is opened. A running member that finds damage executes its
-//! program anew as soon as [`wait_for_turn`] allows.
+//! program anew as soon as [`wait_for_turn`] allows. Until then, it rebuilds the snapshots that it has to send.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -17,7 +17,7 @@ use doubts::Doubt;
 use gocompat::log::LogLine;
 use listener::{Listener, ListenerKind};
 use logging::Log;
-use member::Availability;
+use member::{Availability, Router, SnapshotTransfer, ToPeer};
 use mutex::lock;
 use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
@@ -45,7 +45,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const START_EXTENSION: Duration = PAUSE_MAX.saturating_mul(4);
 /// How much of another member's response we look at, since it may end up in our log.
 const RESPONSE_CHARS_MAX: usize = 200;
-/// A cluster that has committed nothing for this long has no quorum to lose. It may be waiting for our snapshot.
+/// A sidelined member hands over at once. If it is still the leader after this long, no other member can serve either.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// How long a running member waits at most before it downloads its backups for another trial. The pause grows quickly.
 const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
@@ -254,11 +254,17 @@ pub fn wait_for_turn(
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
         others.cluster_id = common.shared.cluster_id;
         others.member_id = common.shared.member_id;
+        // A snapshot doesn't wait for the pause between the trials of the backups, but has a pause of its own.
+        let mut snapshot_sources = Others::new(&common.dialer, &dirs, backups.as_ref());
+        snapshot_sources.cluster_id = common.shared.cluster_id;
         let mut reasons = auto_cluster::Reasons::new();
-        let mut stall = None;
+        let mut snapshot_reasons = auto_cluster::Reasons::new();
+        let mut leads_since = None;
         while common.views.load().db.damage().is_some() {
-            stall = Stall::follow(stall, &common.shared);
-            let is_stuck = stall.is_some_and(|stall| stall.since.elapsed() > STUCK_AFTER);
+            let shared = &common.shared;
+            let leads = shared.is_sidelined() && shared.raft_status.leader() == shared.member_id;
+            leads_since = leads.then(|| leads_since.unwrap_or_else(Instant::now));
+            let is_stuck = leads_since.is_some_and(|since| since.elapsed() > STUCK_AFTER);
             // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
             let is_leaving = &common.driver.is_leaving_for_repair;
             is_leaving.store(true, Ordering::SeqCst);
@@ -269,11 +275,18 @@ pub fn wait_for_turn(
             is_leaving.store(false, Ordering::SeqCst);
             let text = "the repair of the data file has to wait";
             reasons.report(text, &obstacle.to_string(), &thread_log);
-            // The cluster may come to depend on a snapshot from us at any moment.
+            // The cluster may get stuck at any moment.
             let backoff = pause(began).min(STUCK_AFTER / 2);
-            // The check may have replayed the WAL, which can take a while, and must not keep a core busy.
-            let cooldown = asked.elapsed().min(PAUSE_MAX) * 2;
-            std::thread::sleep(backoff.max(cooldown));
+            let Some(transfer) = (common.driver).intercept_damaged_snapshot(backoff.max(cooldown(asked)))
+            else {
+                continue;
+            };
+            let intercepted = Instant::now();
+            if let Err(obstacle) = send_rebuilt(&common, &mut snapshot_sources, transfer, &thread_log) {
+                let text = "can't rebuild the damaged data file for a snapshot";
+                snapshot_reasons.report(text, &obstacle.to_string(), &thread_log);
+                std::thread::sleep(cooldown(intercepted));
+            }
         }
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
@@ -281,24 +294,46 @@ pub fn wait_for_turn(
     }
 }
 
-/// A time in which our log has had uncommitted entries, and the cluster has committed none of them.
-#[derive(Clone, Copy)]
-struct Stall {
-    committed: LogIndex,
-    since: Instant,
+/// How long to rest after work that was started at `began`. It may have replayed the WAL, and must not keep a core busy.
+fn cooldown(began: Instant) -> Duration {
+    began.elapsed().min(PAUSE_MAX) * 2
 }
 
-impl Stall {
-    fn follow(previous: Option<Stall>, shared: &member::Shared) -> Option<Stall> {
-        let committed = shared.raft_status.committed();
-        match previous {
-            Some(stall) if stall.committed == committed => Some(stall),
-            _ if shared.durable() > committed => Some(Stall {
-                committed,
-                since: Instant::now(),
-            }),
-            _ => None,
-        }
+/// Sends a good copy instead of the damaged data file in `transfer`. The receiver may be the voter that this member's
+/// repair is waiting for. Without a good copy, we try the file itself, since a write may have replaced the bad page.
+fn send_rebuilt(
+    common: &Common,
+    sources: &mut Others<'_>,
+    mut transfer: Box<SnapshotTransfer>,
+    log: &Log,
+) -> Result<(), Obstacle> {
+    let began = Instant::now();
+    let rebuilt = check_room(common, 1)
+        .and_then(|()| Repair::new(sources.dirs, common.config.auto_repair_limit, unix_ms()))
+        .and_then(|repair| repair.rebuild_snapshot(sources, &transfer.db));
+    let result = rebuilt.map(|copy| {
+        transfer.db = copy;
+        log.info("rebuilt the damaged data file for a snapshot")
+            .span("took", began.elapsed())
+            .emit();
+    });
+    // The receiver would ignore a snapshot from an earlier term, but only after it has downloaded it.
+    if transfer.message.term == common.shared.raft_status.term() {
+        common.driver.to_peer(ToPeer::Snapshot(transfer));
+    }
+    result
+}
+
+/// Checks that the disk has room for this many more `files` of the data file's size.
+fn check_room(common: &Common, files: u64) -> Result<(), Obstacle> {
+    let mut disks = doctor_host::of_directories(&common.config.data_dir, None)
+        .file_systems
+        .into_iter();
+    match disks.any(|disk| disk.free_bytes.part < files * disk.data_file_bytes) {
+        true => Err(Obstacle::Passing(
+            "the disk has no room for a second data file, and for its growth".to_owned(),
+        )),
+        false => Ok(()),
     }
 }
 
@@ -311,15 +346,7 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
         return passing("the cluster isn't available");
     }
     // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
-    let files = if shared.is_sidelined() || is_stuck { 1 } else { 2 };
-    let host = doctor_host::of_directories(&config.data_dir, None);
-    if host
-        .file_systems
-        .iter()
-        .any(|disk| disk.free_bytes.part < files * disk.data_file_bytes)
-    {
-        return passing("the disk has no room for a second data file, and for its growth");
-    }
+    check_room(common, if shared.is_sidelined() { 1 } else { 2 })?;
     if shared.journal.is_some() {
         return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
     }

@@ -29,7 +29,7 @@ mod yielding;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::Sender;
+use std::sync::mpsc::{Receiver, Sender, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread;
 use std::time::Duration;
@@ -37,8 +37,8 @@ use std::time::Duration;
 use logging::Log;
 use member::frontend::{ApplyRequest, RaftRequest};
 use member::{
-    ApplyStage, BackendStage, ClusterInfo, ConsensusStage, Fatal, JobKind, LogStage, Member, Shared, ToApply,
-    ToBackend, ToRaft, ToWal,
+    ApplyStage, BackendStage, ClusterInfo, ConsensusStage, Fatal, JobKind, LogStage, Member, Shared,
+    SnapshotTransfer, ToApply, ToBackend, ToRaft, ToWal,
 };
 use mutex::lock;
 use rafthttp::Transport;
@@ -91,6 +91,9 @@ pub struct Driver {
     pub replica_downloads: crate::background::replica_downloads::ReplicaDownloads,
     /// Whether the member is about to stop in order to repair its data file.
     pub is_leaving_for_repair: std::sync::atomic::AtomicBool,
+    /// The two ends of a channel without a buffer. See [`Driver::intercept_damaged_snapshot`].
+    damaged_snapshots: SyncSender<Box<SnapshotTransfer>>,
+    intercepted_snapshots: Mutex<Receiver<Box<SnapshotTransfer>>>,
     raft: Stage<ConsensusStage, ToRaft>,
     wal: Stage<LogStage, ToWal>,
     apply: Stage<ApplyStage, ToApply>,
@@ -166,6 +169,7 @@ impl Driver {
         mailboxes: Vec<Arc<Mailbox>>,
         options: DriverOptions,
     ) -> std::io::Result<Arc<Driver>> {
+        let (damaged_snapshots, intercepted_snapshots) = sync_channel(0);
         let driver = Arc::new_cyclic(|myself| Driver {
             raft: Stage::empty(),
             wal: Stage::empty(),
@@ -175,6 +179,8 @@ impl Driver {
             peer_kinds: options.peer_kinds.clone(),
             replica_downloads: Default::default(),
             is_leaving_for_repair: Default::default(),
+            damaged_snapshots,
+            intercepted_snapshots: Mutex::new(intercepted_snapshots),
             options,
             fronts: mailboxes,
             // With nothing to replay and no leader, no message would ever start the stage's timers.
@@ -211,6 +217,12 @@ impl Driver {
         timer::start(driver.clone())?;
         driver.run_stages();
         Ok(driver)
+    }
+
+    /// Waits up to `timeout` for a snapshot of a damaged data file, which the caller then has to send. While nobody is
+    /// waiting here, such a snapshot is sent as it is, and fails at the bad page.
+    pub fn intercept_damaged_snapshot(&self, timeout: Duration) -> Option<Box<SnapshotTransfer>> {
+        lock(&self.intercepted_snapshots).recv_timeout(timeout).ok()
     }
 
     /// The parts of the member that every thread may read.

@@ -3,6 +3,8 @@
 //! Sending a message only queues it, and never runs the receiving stage. That happens afterwards, when the sending
 //! thread calls `Driver::run_stages`.
 
+use std::sync::mpsc::TrySendError;
+
 use gocompat::log::LogLine;
 use member::{
     Fatal, Job, JobKind, Measure, Router, ToApply, ToBackend, ToFront, ToJournal, ToPeer, ToRaft, ToWal,
@@ -59,7 +61,13 @@ impl Router for Driver {
     fn to_peer(&self, message: ToPeer) {
         match (message, self.transport.get()) {
             (ToPeer::Message(message), Some(transport)) => transport.send(message),
-            (ToPeer::Snapshot(transfer), Some(transport)) => {
+            (ToPeer::Snapshot(mut transfer), Some(transport)) => {
+                if transfer.db.damage().is_some() {
+                    match self.damaged_snapshots.try_send(transfer) {
+                        Ok(()) => return,
+                        Err(TrySendError::Full(back) | TrySendError::Disconnected(back)) => transfer = back,
+                    }
+                }
                 let chunks = Box::new(transfer.db.stream().into_chunks());
                 transport.send_snapshot(Box::new(rafthttp::SnapshotTransfer {
                     chunks: match transfer.message.to.is_replica() {

@@ -201,8 +201,8 @@ impl RaftStage {
         let soft_state = self.raft.soft_state();
         let leader = Some(soft_state.leader).filter(|id| *id != MemberId::NONE);
         let counters = &self.shared.counters;
-        let is_damaged = counters.data_file_damaged.get() > 0;
-        let is_in_doubt = counters.is_in_minority.get() > 0 || is_damaged;
+        let is_disputed = counters.is_in_minority.get() > 0;
+        let is_in_doubt = is_disputed || counters.data_file_damaged.get() > 0;
         // If the WAL hangs too, `transfer_from_stalled_disk` knows better whether the others' disks work.
         let is_stalled = self.shared.raft_status.data_file_is_stalled()
             && self.inflight_writes.stalled_ticks() <= self.election_ticks;
@@ -221,14 +221,17 @@ impl RaftStage {
             return;
         }
         let status = self.raft.status();
-        // A damaged leader may need minutes to rebuild a snapshot, and a new leader would have to start over. So it
-        // only gives up that work for a member that may do better.
-        let gets_snapshot = |peer: &raft::PeerStatus| peer.state == raft::PeerState::Snapshot;
-        let is_busy = is_damaged && !self.file_full && !is_stalled && status.peers.iter().any(gets_snapshot);
         let transfers = &self.disk_full_transfer;
+        // A leader that is merely damaged serves well, so it doesn't hold up writes for a transfer that is likely to fail.
+        // It may also need minutes to rebuild a snapshot, and only gives up that work for a member that it hasn't tried.
+        let is_only_damaged = !self.file_full && !is_stalled && !is_disputed;
+        let sends_snapshot = (status.peers.iter()).any(|peer| peer.state == raft::PeerState::Snapshot);
+        let is_promising = |peer: &raft::PeerStatus| {
+            let is_fit = peer.state == raft::PeerState::Replicate && self.raft.keeps_up(peer.id);
+            is_fit && !(sends_snapshot && transfers.has_tried(peer.id))
+        };
         let may_pick = |peer: &raft::PeerStatus| {
-            let is_no_better = gets_snapshot(peer) || transfers.has_tried(peer.id);
-            peer.recent_active && transfers.may_pick(peer.id) && !(is_busy && is_no_better)
+            peer.recent_active && transfers.may_pick(peer.id) && (!is_only_damaged || is_promising(peer))
         };
         let Some(transferee) = pick_transferee(&status, may_pick) else {
             return;

@@ -11,13 +11,17 @@
 
 use std::sync::Arc;
 
+use api::authpb::Role;
 use api::comparison::{Digest, REPORT_FIELD, Report};
 use api::etcdserverpb::AlarmType;
+use bytes::Bytes;
+use mvcc::schema::{self, Rows};
 use mvcc::{Record, Rev, RevKey, View, Wait};
 use prost::Message;
 use types::Revision;
 
 use crate::author::{HEADER, fields};
+use crate::request::User;
 use crate::{Auth, Machine};
 
 /// The minimum TTL at the longest election timeout that etcd allows, which is 50 seconds.
@@ -85,6 +89,42 @@ fn is_readable(view: &View, at: RevKey, value: &[u8]) -> bool {
         !record.key.is_empty() && info.is_some_and(|info| info.modified == at.rev)
     };
     at.rev.main > view.compact_revision || Record::decode(value).is_some_and(was_current)
+}
+
+/// Summarizes the users, roles and leases in a data file, bucket by bucket, so that a damaged file can be compared as far as
+/// it is readable. A sum is `None` if its bucket isn't. Like a [`Digest`], it leaves out what can differ between healthy members.
+pub fn sum_buckets(file: &impl Rows) -> [(&'static str, Option<u32>); 4] {
+    let sum_rows = |bucket, add: fn(Sum, Bytes) -> Option<Sum>| {
+        let mut rows = file.rows(bucket).ok()?.into_iter();
+        rows.try_fold(Sum::default(), |sum, (name, row)| add(sum.bytes(&name), row))
+    };
+    let users = sum_rows(schema::AUTH_USERS, |sum, row| {
+        let user = User::decode(row).ok()?;
+        let lacks_password = user.options.is_some_and(|options| options.no_password);
+        Some(sum.bytes(&user.name).number(lacks_password).set(&user.roles))
+    });
+    let roles = sum_rows(schema::AUTH_ROLES, |sum, row| {
+        let role = Role::decode(row).ok()?;
+        Some(
+            sum.bytes(&role.name)
+                .set(role.key_permission.iter().map(Message::encode_to_vec)),
+        )
+    });
+    let is_enabled = schema::auth_enabled(file)
+        .ok()
+        .map(|it| Sum::default().number(it));
+    let add_lease =
+        |sum: Sum, lease: &schema::Lease| sum.number(lease.id.0).number(lease.ttl.max(HIGHEST_MIN_TTL));
+    let leases = schema::leases(file)
+        .ok()
+        .map(|all| all.iter().fold(Sum::default(), add_lease));
+    [
+        (schema::AUTH_USERS, users),
+        (schema::AUTH_ROLES, roles),
+        (schema::AUTH, is_enabled),
+        (schema::LEASE, leases),
+    ]
+    .map(|(bucket, sum)| (bucket, sum.map(|sum| sum.0)))
 }
 
 fn sum_leases(machine: &Machine) -> Sum {

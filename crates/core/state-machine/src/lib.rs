@@ -82,7 +82,7 @@ pub mod wire;
 
 pub use alarms::Alarms;
 pub use auth::Auth;
-pub use digest::{Digester, report_in};
+pub use digest::{Digester, report_in, sum_buckets};
 pub use effect::{Applied, Effect, Reply, ReplyAfter};
 pub use entry::{
     Caller, Committed, EntryKind, cluster_version, is_v2_write, published_attributes, request_id,

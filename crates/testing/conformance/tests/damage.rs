@@ -577,12 +577,21 @@ fn an_empty_file_is_replaced_even_right_after_a_snapshot_from_the_leader() {
 fn a_damaged_leader_rebuilds_the_snapshot_that_its_quorum_needs() {
     let harness = Harness::find();
     let mut cluster = start_with_straggler(&harness, "damage-stuck");
+    // The WAL has this large value, but not the defragmentation that frees its space.
+    assert!(cluster.try_ctl(0, &["put", "gone"], &"x".repeat(1_200_000)).0);
+    cluster.ctl(0, &["del", "gone"]);
+    cluster.put(0, "last");
+    let revision = cluster.status(0).expect("a status")["header"]["revision"].to_string();
+    cluster.ctl(0, &["compact", "--physical", &revision]);
+    cluster.ctl(0, &["defrag"]);
     cluster.stop(1, Stop::Kill);
     damage(&cluster, 0);
     cluster.spawn(2, &[]);
     assert_serves_the_value(&cluster, 2);
     let log = cluster.server(0).log();
     assert!(log.contains("rebuilt the damaged data file") && !log.contains("stopping to repair"));
+    let bytes = cluster.status(2).expect("a status")["dbSize"].as_u64();
+    assert!(bytes.is_some_and(|bytes| bytes < 1_000_000), "{bytes:?}");
 }
 
 #[test]

@@ -425,29 +425,34 @@ impl<'a> Repair<'a> {
         })
     }
 
-    /// Asks every other member, and checks that one of them, the WAL or the backups could replace the data file `rows`,
-    /// which must be no newer than this `Repair`. A running member must not stop without this, because it
-    /// may not be able to start again.
-    pub fn check_source(
+    /// Asks every other member for a copy, on behalf of a running member. That member must not stop unless one of them
+    /// offers a copy or [`Repair::check_own_sources`] succeeds, because it may not be able to start again.
+    pub fn ask_members(&self, sources: &mut dyn Sources, is_serving: bool) -> Vec<Result<(), Obstacle>> {
+        // The whole cluster would wait for a copy from a replica.
+        if is_serving && self.is_only_voter() {
+            return Vec::new();
+        }
+        Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)))
+    }
+
+    /// Checks that the WAL or the backups could replace the data file `rows` of a running member, which must be no newer
+    /// than this `Repair`. Only a trial proves that, so it takes as long as a repair. The error also lists the `obstacles`
+    /// of the other sources.
+    pub fn check_own_sources(
         mut self,
         sources: &mut dyn Sources,
         rows: &bbolt::Snapshot,
         is_serving: bool,
+        obstacles: impl IntoIterator<Item = Obstacle>,
     ) -> Result<(), Obstacle> {
         self.live = Some(rows.clone());
-        // The whole cluster would wait for the target, which `check_wal_end` may need, or for a copy from a replica.
+        // The whole cluster would wait for the target, which `check_wal_end` may need.
         if is_serving && self.is_only_voter() {
             sources
                 .newest_backup(LogIndex::MAX)
                 .map_err(|obstacle| obstacle.of("backups"))?;
-            self.others.clear();
         }
-        let answers = Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)));
-        if answers.iter().any(Result::is_ok) {
-            return Ok(());
-        }
-        // Only a trial proves that the WAL or the backups give the right result.
-        let copy = self.rebuild(sources, answers.into_iter().filter_map(Result::err))?;
+        let copy = self.rebuild(sources, obstacles)?;
         // The whole cluster waits for the repair of its only voter, so that shouldn't do the work again.
         if !self.is_only_voter() || self.dirs.rename(&copy, &self.trial_file()).is_err() {
             self.remove(&copy);
@@ -605,7 +610,14 @@ impl<'a> Repair<'a> {
         let path = self.clear_scratch_file();
         self.catch_up(&path, LogIndex::ZERO)
             .map_err(|obstacle| obstacle.of("its WAL"))?;
-        Ok(path)
+        self.shrink(path)
+    }
+
+    /// Makes a rebuilt copy as small as the damaged file, if it can. A copy that fails is removed.
+    fn shrink(&self, copy: PathBuf) -> Result<PathBuf, Obstacle> {
+        let bytes_max = self.rows_to_match().map_or(u64::MAX, |damaged| damaged.size());
+        replay::shrink(self.dirs, &copy, bytes_max).inspect_err(|_| self.remove(&copy))?;
+        Ok(copy)
     }
 
     /// Frees and returns the path for a file that we build. A start removes that file, should we crash.
@@ -650,7 +662,7 @@ impl<'a> Repair<'a> {
         // A damaged file makes the restore end before `last`.
         self.confirm_backup(end).inspect_err(|_| self.remove(&copy))?;
         self.prepare(&copy, Checksums::Optional)?;
-        Ok(copy)
+        self.shrink(copy)
     }
 
     /// The index of our newest witness up to the entry `last` at which a restore can end.

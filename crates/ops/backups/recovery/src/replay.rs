@@ -14,6 +14,7 @@ use backup::{Replayer, Rules};
 use bbolt::{Snapshot, Wait};
 use mvcc::{RevKey, schema};
 use prost::Message;
+use state_machine::sum_buckets;
 use types::{LogIndex, MemberId, Revision, Term};
 use wal::{CommittedReader, Entry, EntryKind, SnapshotRecord};
 
@@ -22,6 +23,7 @@ use crate::exchange::Directories;
 
 const BATCH_BYTES: usize = 4 << 20;
 const BATCH_ENTRIES: usize = 1000;
+const SHRINK_STEP_PAGES: u64 = 4096;
 
 /// The default of `--max-learners`.
 pub(crate) const DEFAULT_LEARNERS_MAX: usize = 1;
@@ -184,6 +186,23 @@ pub(crate) fn catch_up(
     Ok(uncertain.requests.into_values().next().or(uncertain.learner))
 }
 
+/// Defragments the copy at `path` until it is no larger than `bytes_max`, or can't get any smaller. A log doesn't record
+/// defragmentations, so a replay leaves the file at its peak size, which may well exceed the quota.
+pub(crate) fn shrink(dirs: &Directories, path: &Path, bytes_max: u64) -> Result<(), Error> {
+    if dirs.open_read_only(path)?.size() <= bytes_max {
+        return Ok(());
+    }
+    let db = bbolt::Db::open(&dirs.disk, path, bbolt::Options::default())?;
+    let mut shrink = bbolt::Shrink::new(&db);
+    while db.size() > bytes_max && !shrink.is_done() {
+        match shrink.step(SHRINK_STEP_PAGES) {
+            Err(error) if error.is_out_of_space() => break,
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
 /// The replayed entries that may have had another outcome in the cluster.
 struct Uncertain {
     /// The first such request at each revision.
@@ -246,31 +265,19 @@ fn rules(learners_max: usize) -> Rules {
     }
 }
 
-/// The names of a bucket's rows, if they can be read. Releases differ in how they encode the values.
-fn names(rows: &Snapshot, bucket: &str) -> Option<Vec<Vec<u8>>> {
-    let mut cursor = rows.cursor(bucket.as_bytes(), Wait::Block).ok()?;
-    let mut names = Vec::new();
-    let mut row = cursor.first().ok()?;
-    while let Some((name, _)) = row {
-        names.push(name.to_vec());
-        row = cursor.next().ok()?;
-    }
-    Some(names)
-}
-
 /// Checks a copy against all that can still be read in the damaged file. A copy that `is_ahead` has applied more entries, so
 /// only the history of its keys can be compared. Returns the revisions for which the damaged file doesn't show which write
 /// came next.
 fn compare(copy: &Snapshot, damaged: &Snapshot, is_ahead: bool) -> Result<Vec<Range<Revision>>, Error> {
     if !is_ahead {
-        compare_names(copy, damaged)?;
+        compare_buckets(copy, damaged)?;
     }
     compare_keys(copy, damaged, is_ahead)
 }
 
-fn compare_names(copy: &Snapshot, damaged: &Snapshot) -> Result<(), Error> {
-    for bucket in [schema::AUTH_USERS, schema::AUTH_ROLES, schema::LEASE] {
-        if names(damaged, bucket).is_some_and(|theirs| names(copy, bucket) != Some(theirs)) {
+fn compare_buckets(copy: &Snapshot, damaged: &Snapshot) -> Result<(), Error> {
+    for ((bucket, wanted), (_, found)) in sum_buckets(damaged).into_iter().zip(sum_buckets(copy)) {
+        if wanted.is_some() && found != wanted {
             return Err(Error::Contradiction(format!(
                 "it differs from the damaged file in the bucket {bucket}"
             )));
@@ -366,6 +373,7 @@ fn successor(name: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use api::authpb;
     use api::etcdserverpb::{self as pb, request_op::Request};
     use disk::mem::{CrashMode, MemDisk};
 
@@ -496,17 +504,60 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_must_have_the_same_users_roles_and_leases() {
-        for bucket in [schema::AUTH_USERS, schema::AUTH_ROLES, schema::LEASE] {
-            let dirs = member(&MemDisk::new(), "ABC");
-            let db = bbolt::Db::open(&dirs.disk, &dirs.data_file(), Default::default()).unwrap();
-            let mut batch = bbolt::Batch::new();
-            batch.put(bucket.as_bytes(), "name".into(), "".into());
-            db.commit(&batch).unwrap();
-            let log = Log::read(&dirs).unwrap();
-            let path = dirs.data.join("copy");
-            let outcome = catch_up(&dirs, &log, Some(&db.snapshot()), &path, LogIndex::ZERO, 1);
-            assert!(outcome.unwrap_err().to_string().contains(bucket));
+    fn a_copy_must_have_the_same_users_roles_and_leases() {
+        let user = |role: &str, password: &'static str| {
+            let user = authpb::User {
+                password: password.into(),
+                roles: vec![role.into()],
+                ..Default::default()
+            };
+            user.encode_to_vec()
+        };
+        let role = |keys: [&'static str; 2]| {
+            let mut role = authpb::Role::default();
+            role.key_permission.extend(keys.map(|key| authpb::Permission {
+                key: key.into(),
+                ..Default::default()
+            }));
+            role.encode_to_vec()
+        };
+        // The protobuf of lease 1, with a TTL below 128 seconds.
+        let lease = |ttl| vec![8, 1, 16, ttl];
+        let lease_name = 1u64.to_be_bytes();
+        // Each row has a bucket, a name, the values in the damaged file and in the copy, and whether they count as equal.
+        for (bucket, name, stored, copied, is_same) in [
+            (
+                schema::AUTH_USERS,
+                &b"u"[..],
+                user("a", "x"),
+                user("a", "y"),
+                true,
+            ),
+            (schema::AUTH_USERS, b"u", user("a", "x"), user("b", "x"), false),
+            (schema::AUTH_ROLES, b"r", role(["a", "b"]), role(["b", "a"]), true),
+            (
+                schema::AUTH_ROLES,
+                b"r",
+                role(["a", "b"]),
+                role(["a", "c"]),
+                false,
+            ),
+            (schema::AUTH, b"authEnabled", vec![1], vec![0], false),
+            (schema::LEASE, &lease_name, lease(1), lease(2), true),
+            (schema::LEASE, &lease_name, lease(100), lease(101), false),
+        ] {
+            let [damaged, copy] = [stored, copied].map(|value| {
+                let dirs = member(&MemDisk::new(), "ABC");
+                let db = bbolt::Db::open(&dirs.disk, &dirs.data_file(), Default::default()).unwrap();
+                let mut batch = bbolt::Batch::new();
+                batch.put(bucket.as_bytes(), name.to_vec().into(), value.into());
+                db.commit(&batch).unwrap();
+                db.snapshot()
+            });
+            match compare(&copy, &damaged, false) {
+                Ok(_) => assert!(is_same, "{bucket}"),
+                Err(error) => assert!(!is_same && error.to_string().ends_with(bucket), "{error}"),
+            }
         }
     }
 

@@ -32,7 +32,7 @@ use types::{LogIndex, MemberId};
 use crate::background::auto_cluster;
 use crate::clock::unix_ms;
 use crate::driver::Event;
-use crate::peers::codec::{LAGGING_HEADER, REPAIR_PATH, REPAIRING_HEADER};
+use crate::peers::codec::{LAGGING_HEADER, REPAIR_PATH, REPAIRING_HEADER, SERVES_HEADER};
 use crate::requests::front_thread::Common;
 use crate::startup::bootstrap::{self, Gauge, StandIn, StartError, Waiter};
 
@@ -45,9 +45,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const START_EXTENSION: Duration = PAUSE_MAX.saturating_mul(4);
 /// How much of another member's response we look at, since it may end up in our log.
 const RESPONSE_CHARS_MAX: usize = 200;
-/// A sidelined member hands over at once. If it is still the leader after this long, no other member can serve either.
+/// A cluster that has served nobody for this long has nothing to lose, and may be waiting for our repair.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// How long a running member waits at most before it downloads its backups for another trial. The pause grows quickly.
+/// How long a running member waits at most before it downloads backups again that have failed it. The pause grows quickly.
 const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// How long a member stays in its cluster after it has left for a repair in vain.
 const REST: Duration = Duration::from_secs(60);
@@ -254,22 +254,17 @@ pub fn wait_for_turn(
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
         others.cluster_id = common.shared.cluster_id;
         others.member_id = common.shared.member_id;
-        // A snapshot doesn't wait for the pause between the trials of the backups, but has a pause of its own.
-        let mut snapshot_sources = Others::new(&common.dialer, &dirs, backups.as_ref());
-        snapshot_sources.cluster_id = common.shared.cluster_id;
         let mut reasons = auto_cluster::Reasons::new();
         let mut snapshot_reasons = auto_cluster::Reasons::new();
-        let mut leads_since = None;
+        let mut outage = None;
         while common.views.load().db.damage().is_some() {
-            let shared = &common.shared;
-            let leads = shared.is_sidelined() && shared.raft_status.leader() == shared.member_id;
-            leads_since = leads.then(|| leads_since.unwrap_or_else(Instant::now));
-            let is_stuck = leads_since.is_some_and(|since| since.elapsed() > STUCK_AFTER);
+            outage = Outage::follow(outage, &common);
+            let long_outage = outage.filter(|outage| outage.since.elapsed() > STUCK_AFTER);
             // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
             let is_leaving = &common.driver.is_leaving_for_repair;
             is_leaving.store(true, Ordering::SeqCst);
             let asked = Instant::now();
-            let Err(obstacle) = check_leaving(&common, &mut others, is_stuck) else {
+            let Err(obstacle) = check_leaving(&common, &mut others, long_outage) else {
                 return drop(events.send(Event::MayRepair));
             };
             is_leaving.store(false, Ordering::SeqCst);
@@ -282,11 +277,11 @@ pub fn wait_for_turn(
                 continue;
             };
             let intercepted = Instant::now();
-            if let Err(obstacle) = send_rebuilt(&common, &mut snapshot_sources, transfer, &thread_log) {
+            if let Err(obstacle) = send_rebuilt(&common, &mut others, transfer, &thread_log) {
                 let text = "can't rebuild the damaged data file for a snapshot";
                 snapshot_reasons.report(text, &obstacle.to_string(), &thread_log);
-                std::thread::sleep(cooldown(intercepted));
             }
+            std::thread::sleep(cooldown(intercepted));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
@@ -313,6 +308,7 @@ fn send_rebuilt(
         .and_then(|repair| repair.rebuild_snapshot(sources, &transfer.db));
     let result = rebuilt.map(|copy| {
         transfer.db = copy;
+        sources.forget_trials();
         log.info("rebuilt the damaged data file for a snapshot")
             .span("took", began.elapsed())
             .emit();
@@ -337,8 +333,48 @@ fn check_room(common: &Common, files: u64) -> Result<(), Obstacle> {
     }
 }
 
-/// Checks that the member can stop: there is a source and room for its copy, and the cluster can do without the member.
-fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Result<(), Obstacle> {
+/// A time in which the cluster of a sidelined member serves nobody.
+#[derive(Clone, Copy)]
+struct Outage {
+    since: Instant,
+    /// The commit index at that time.
+    committed: LogIndex,
+}
+
+impl Outage {
+    fn follow(previous: Option<Outage>, common: &Common) -> Option<Outage> {
+        let new = Outage {
+            since: Instant::now(),
+            committed: common.shared.raft_status.committed(),
+        };
+        previous
+            .into_iter()
+            .chain([new])
+            .find(|outage| outage.goes_on(common))
+    }
+
+    /// Either nothing gets committed, as when the quorum needs a snapshot that we can't send, or every connected voter says
+    /// that it can't serve the data from before the outage.
+    fn goes_on(&self, common: &Common) -> bool {
+        let shared = &common.shared;
+        let is_stalled =
+            shared.raft_status.committed() == self.committed && shared.durable() > self.committed;
+        let serves_nothing = |voter: &Member| {
+            let response = probe(&common.dialer, voter, NEEDED_AFTER);
+            let served = response.and_then(|it| it.header(SERVES_HEADER)?.parse().ok());
+            served.is_some_and(|index| LogIndex(index) < self.committed)
+        };
+        let members = &shared.cluster_info().members;
+        let mut voters = members
+            .iter()
+            .filter(|it| !it.is_learner && shared.active_since(it.id).is_some());
+        shared.is_sidelined() && (is_stalled || voters.all(serves_nothing))
+    }
+}
+
+/// Checks that the member can stop: there is a source and room for its copy, and either the cluster can do without the
+/// member or the `outage` goes on.
+fn check_leaving(common: &Common, others: &mut Others<'_>, outage: Option<Outage>) -> Result<(), Obstacle> {
     let config = &common.config;
     let shared = &common.shared;
     let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
@@ -350,26 +386,37 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, is_stuck: bool) -> Re
     if shared.journal.is_some() {
         return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
     }
-    // `check_source` fills this in again as it asks the other members (see `Others::call`).
+    let check_quorum = |answers: &dyn Fn(&MemberId) -> bool| match is_dispensable(shared, answers)
+        || outage.is_some_and(|outage| outage.goes_on(common))
+    {
+        true => Ok(()),
+        false => passing("the cluster would lose its quorum"),
+    };
+    // Each step is more expensive than the one before, so we keep making sure that it could lead somewhere.
+    check_quorum(&|_| true)?;
+    let rows = common.views.load().db.clone();
+    let repair = Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?;
+    let is_serving = !shared.is_sidelined();
+    // `Others::call` fills this in again.
     others.answering.clear();
-    // A trial of the WAL or the backups is expensive, so we first make sure that it could lead somewhere.
-    if is_stuck || is_dispensable(shared, |_| true) {
-        let rows = common.views.load().db.clone();
-        let source = Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?.check_source(
-            others,
-            &rows,
-            !shared.is_sidelined(),
-        );
-        drop(rows);
-        if source.is_err() && !reads_again(common, &mut others.recheck) {
-            return source;
-        }
+    let offers = repair.ask_members(others, is_serving);
+    check_quorum(&|id| others.answering.contains(id))?;
+    if offers.iter().any(Result::is_ok) {
+        return Ok(());
     }
-    if !is_stuck && !is_dispensable(shared, |id| others.answering.contains(id)) {
-        passing("the cluster would lose its quorum")
-    } else {
-        Ok(())
+    let trial = repair.check_own_sources(
+        others,
+        &rows,
+        is_serving,
+        offers.into_iter().filter_map(Result::err),
+    );
+    drop(rows);
+    match trial {
+        Ok(()) => others.forget_trials(),
+        Err(_) if reads_again(common, &mut others.recheck) => {}
+        Err(obstacle) => return Err(obstacle),
     }
+    check_quorum(&|id| others.answering.contains(id))
 }
 
 /// Whether the cluster can do without this member, if it relies on the connected members for which `answers` is true.
@@ -446,6 +493,11 @@ impl<'a> Others<'a> {
         }
     }
 
+    /// Ends the pause between two downloads of the backups, once a good copy has come of them.
+    fn forget_trials(&mut self) {
+        (self.trial, self.trial_pause) = (None, PAUSE_MIN);
+    }
+
     fn time_left(&self) -> Duration {
         (self.answers_by).map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()))
     }
@@ -493,10 +545,15 @@ impl<'a> Others<'a> {
     }
 }
 
-/// Asks `member` whether it has a leader. The result is `None` without a response, and `Some(None)` if it doesn't say.
-fn has_leader(dialer: &Dialer, member: &Member, timeout: Duration) -> Option<Option<bool>> {
+/// Sends `member` a request without a body, which it answers at once.
+fn probe(dialer: &Dialer, member: &Member, timeout: Duration) -> Option<HttpResponse> {
     let ask = |url: &String| bootstrap::send(dialer, url, Call::get(REPAIR_PATH, timeout)).ok();
-    Some(serde_json::from_slice(&member.peer_urls.iter().find_map(ask)?.body).ok())
+    member.peer_urls.iter().find_map(ask)
+}
+
+/// Whether `member` has a leader, or `None` if it doesn't say.
+fn has_leader(dialer: &Dialer, member: &Member) -> Option<bool> {
+    serde_json::from_slice(&probe(dialer, member, NEEDED_AFTER)?.body).ok()
 }
 
 impl Sources for Others<'_> {
@@ -506,7 +563,7 @@ impl Sources for Others<'_> {
             let (sender, dialer, member) = (sender.clone(), self.dialer.clone(), member.clone());
             drop(
                 std::thread::Builder::new()
-                    .spawn(move || has_leader(&dialer, &member, ASK_EVERY).map(|_| sender.send(member.id))),
+                    .spawn(move || probe(&dialer, &member, ASK_EVERY).map(|_| sender.send(member.id))),
             );
         }
         drop(sender);
@@ -515,7 +572,7 @@ impl Sources for Others<'_> {
 
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
         let offer = self.call(member, Some(index))?;
-        if has_leader(self.dialer, member, NEEDED_AFTER).flatten().is_none() {
+        if has_leader(self.dialer, member).is_none() {
             let text = "it may run Mainstay 1.2, which compares only keys";
             return Err(Obstacle::Passing(text.to_owned()));
         }
@@ -530,7 +587,7 @@ impl Sources for Others<'_> {
         let mut is_receiving = false;
         let began = Instant::now();
         loop {
-            match has_leader(self.dialer, member, NEEDED_AFTER).flatten() {
+            match has_leader(self.dialer, member) {
                 Some(true) => self.had_leader_at = Some(Instant::now()),
                 // A small copy gets its chance, however long the source has taken to offer it.
                 Some(false)

@@ -12,7 +12,7 @@ use recovery::repair::{Obstacle, Request, Witness, offer};
 use serde_json::json;
 use types::{LogIndex, MemberId, Term};
 
-use crate::peers::codec::{LAGGING_HEADER, REPAIRING_HEADER};
+use crate::peers::codec::{LAGGING_HEADER, REPAIRING_HEADER, SERVES_HEADER};
 use crate::requests::front_thread::Common;
 
 /// How long we keep the other member waiting, in the hope of a better answer.
@@ -41,11 +41,17 @@ enum Comparison {
     Finished(Instant),
 }
 
-/// Responds from a thread of its own, because it has to read the WAL. A request without a body only asks whether we have a leader.
+/// Responds from a thread of its own, because it has to read the WAL. A request without a body only asks whether we have a leader,
+/// and what we can serve.
 pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
     if body.is_empty() {
-        let has_leader = common.shared.raft_status.leader() != MemberId::NONE;
-        return responder.send(HttpResponse::ok(&has_leader.to_string()));
+        let shared = &common.shared;
+        let has_leader = shared.raft_status.leader() != MemberId::NONE;
+        let serves = shared
+            .distrusts_data()
+            .map_or(shared.durable(), |_| LogIndex::ZERO);
+        let response = HttpResponse::ok(&has_leader.to_string());
+        return responder.send(response.with(SERVES_HEADER, &serves.0.to_string()));
     }
     let Ok(request) = serde_json::from_slice::<Request>(body) else {
         return responder.send(HttpResponse::error(400, "the request is invalid"));

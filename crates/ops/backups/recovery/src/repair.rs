@@ -425,14 +425,24 @@ impl<'a> Repair<'a> {
         })
     }
 
-    /// Asks every other member for a copy, on behalf of a running member. That member must not stop unless one of them
+    /// Asks the other members for a copy, on behalf of a running member. That member must not stop unless one of them
     /// offers a copy or [`Repair::check_own_sources`] succeeds, because it may not be able to start again.
-    pub fn ask_members(&self, sources: &mut dyn Sources, is_serving: bool) -> Vec<Result<(), Obstacle>> {
+    pub fn ask_members(
+        &self,
+        sources: &mut dyn Sources,
+        is_serving: bool,
+        is_connected: impl Fn(MemberId) -> bool,
+    ) -> Vec<Result<(), Obstacle>> {
         // The whole cluster would wait for a copy from a replica.
         if is_serving && self.is_only_voter() {
             return Vec::new();
         }
-        Vec::from_iter(self.others.iter().map(|member| self.ask(member, sources)))
+        // A voter that hangs would keep us waiting. A replica may be fine, since it only has to connect to the leader.
+        let ask = |member: &Member| match member.is_learner || is_connected(member.id) {
+            true => self.ask(member, sources),
+            false => Err(Obstacle::passing("it isn't connected").of(&label(member))),
+        };
+        self.others.iter().map(ask).collect()
     }
 
     /// Checks that the WAL or the backups could replace the data file `rows` of a running member, which must be no newer

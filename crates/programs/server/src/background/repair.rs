@@ -399,7 +399,7 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, outage: Option<Outage
     let is_serving = !shared.is_sidelined();
     // `Others::call` fills this in again.
     others.answering.clear();
-    let offers = repair.ask_members(others, is_serving);
+    let offers = repair.ask_members(others, is_serving, |id| shared.active_since(id).is_some());
     check_quorum(&|id| others.answering.contains(id))?;
     if offers.iter().any(Result::is_ok) {
         return Ok(());

@@ -257,8 +257,11 @@ pub fn wait_for_turn(
         let mut reasons = auto_cluster::Reasons::new();
         let mut snapshot_reasons = auto_cluster::Reasons::new();
         let mut outage = None;
+        let mut has_rebuilt = false;
         while common.views.load().db.damage().is_some() {
-            outage = Outage::follow(outage, &common);
+            // A restart would only interrupt the snapshot that the cluster is waiting for.
+            let sends_snapshots = has_rebuilt && !common.shared.is_sidelined();
+            outage = Outage::follow(outage, &common).filter(|_| !sends_snapshots);
             let long_outage = outage.filter(|outage| outage.since.elapsed() > STUCK_AFTER);
             // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
             let is_leaving = &common.driver.is_leaving_for_repair;
@@ -277,7 +280,9 @@ pub fn wait_for_turn(
                 continue;
             };
             let intercepted = Instant::now();
-            if let Err(obstacle) = send_rebuilt(&common, &mut others, transfer, &thread_log) {
+            let rebuilt = send_rebuilt(&common, &mut others, transfer, &thread_log);
+            has_rebuilt = rebuilt.is_ok();
+            if let Err(obstacle) = rebuilt {
                 let text = "can't rebuild the damaged data file for a snapshot";
                 snapshot_reasons.report(text, &obstacle.to_string(), &thread_log);
             }
@@ -333,7 +338,7 @@ fn check_room(common: &Common, files: u64) -> Result<(), Obstacle> {
     }
 }
 
-/// A time in which the cluster of a sidelined member serves nobody.
+/// A time in which the cluster accepts no client's writes.
 #[derive(Clone, Copy)]
 struct Outage {
     since: Instant,
@@ -353,22 +358,21 @@ impl Outage {
             .find(|outage| outage.goes_on(common))
     }
 
-    /// Either nothing gets committed, as when the quorum needs a snapshot that we can't send, or every connected voter says
-    /// that it can't serve the data from before the outage.
+    /// Either nothing gets committed, as when the quorum needs a snapshot that we can't send. Or we are sidelined, and every
+    /// connected voter and read replica says that it can't serve the data from before the outage.
     fn goes_on(&self, common: &Common) -> bool {
         let shared = &common.shared;
         let is_stalled =
             shared.raft_status.committed() == self.committed && shared.durable() > self.committed;
-        let serves_nothing = |voter: &Member| {
-            let response = probe(&common.dialer, voter, NEEDED_AFTER);
+        let serves_nothing = |member: &Member| {
+            let response = probe(&common.dialer, member, NEEDED_AFTER);
             let served = response.and_then(|it| it.header(SERVES_HEADER)?.parse().ok());
             served.is_some_and(|index| LogIndex(index) < self.committed)
         };
+        let may_serve =
+            |it: &&Member| (!it.is_learner || it.id.is_replica()) && shared.active_since(it.id).is_some();
         let members = &shared.cluster_info().members;
-        let mut voters = members
-            .iter()
-            .filter(|it| !it.is_learner && shared.active_since(it.id).is_some());
-        shared.is_sidelined() && (is_stalled || voters.all(serves_nothing))
+        is_stalled || (shared.is_sidelined() && members.iter().filter(may_serve).all(serves_nothing))
     }
 }
 
@@ -382,15 +386,16 @@ fn check_leaving(common: &Common, others: &mut Others<'_>, outage: Option<Outage
         return passing("the cluster isn't available");
     }
     // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
-    check_room(common, if shared.is_sidelined() { 1 } else { 2 })?;
+    let is_urgent = shared.is_sidelined() || outage.is_some();
+    check_room(common, if is_urgent { 1 } else { 2 })?;
     if shared.journal.is_some() {
         return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
     }
-    let check_quorum = |answers: &dyn Fn(&MemberId) -> bool| match is_dispensable(shared, answers)
-        || outage.is_some_and(|outage| outage.goes_on(common))
-    {
-        true => Ok(()),
-        false => passing("the cluster would lose its quorum"),
+    let check_quorum = |answers: &dyn Fn(&MemberId) -> bool| {
+        if is_dispensable(shared, answers) || outage.is_some_and(|outage| outage.goes_on(common)) {
+            return Ok(());
+        }
+        passing("the cluster would lose its quorum")
     };
     // Each step is more expensive than the one before, so we keep making sure that it could lead somewhere.
     check_quorum(&|_| true)?;

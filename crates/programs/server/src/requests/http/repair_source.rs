@@ -46,11 +46,10 @@ enum Comparison {
 pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
     if body.is_empty() {
         let shared = &common.shared;
-        let has_leader = shared.raft_status.leader() != MemberId::NONE;
         let serves = shared
             .distrusts_data()
             .map_or(shared.durable(), |_| LogIndex::ZERO);
-        let response = HttpResponse::ok(&has_leader.to_string());
+        let response = HttpResponse::ok(&has_leader(common).to_string());
         return responder.send(response.with(SERVES_HEADER, &serves.0.to_string()));
     }
     let Ok(request) = serde_json::from_slice::<Request>(body) else {
@@ -62,7 +61,8 @@ pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
     let common = common.clone();
     let run = move || {
         let mut response = encode(answer_in_turn(&common, &request));
-        if is_lagging(&common, &request) {
+        // While nobody writes, a member that is cut off from the leader lacks no entries.
+        if is_lagging(&common, &request) || !has_leader(&common) {
             response = response.with(LAGGING_HEADER, "1");
         }
         responder.send(response);
@@ -81,6 +81,10 @@ fn encode(answer: Result<Answer, Obstacle>) -> HttpResponse {
         Err(Obstacle::Lasting(text)) => return HttpResponse::error(409, &text),
     };
     HttpResponse::ok(&body.to_string())
+}
+
+fn has_leader(common: &Common) -> bool {
+    common.shared.raft_status.leader() != MemberId::NONE
 }
 
 /// Whether the other member can't count on us to keep the quorum while it is away.

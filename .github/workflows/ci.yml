@@ -16,7 +16,7 @@ concurrency:
 
 env:
   # Warnings are errors, so a new compiler with new lints must not arrive unannounced. Keep release.yml in step.
-  RUSTUP_TOOLCHAIN: "1.95"
+  RUSTUP_TOOLCHAIN: "1.100"
 
 jobs:
   check:

@@ -13,7 +13,7 @@ concurrency:
   group: release-${{ github.ref }}
 
 env:
-  RUSTUP_TOOLCHAIN: "1.95" # the compiler that ci.yml tests with
+  RUSTUP_TOOLCHAIN: "1.100" # the compiler that ci.yml tests with
 
 jobs:
   versions:

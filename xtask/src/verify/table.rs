@@ -66,7 +66,7 @@ const LANGUAGES: Tool = Tool {
     script: "
         need node nodejs
         need npm npm
-        need mvn maven default-jdk-headless
+        need mvn maven openjdk-25-jdk-headless
         # Debian ships the part of Python that creates virtual environments in a package of its own.
         /usr/bin/python3 -c 'import ensurepip' || need ensurepip python3-venv",
 };
@@ -137,12 +137,6 @@ const MDBOOK: Tool = Tool {
     stage: Installed,
     inputs: &[],
     script: "need_conda mdbook mdbook=0.5.2",
-};
-const OLDEST_RUST: Tool = Tool {
-    name: "rust-1.90",
-    stage: Installed,
-    inputs: &[],
-    script: r#"prefix=$TARGET/tools/rust-1.90; [ -d "$prefix" ] || conda_create "$prefix" rust=1.90.0"#,
 };
 const PACKAGING: Tool = Tool {
     name: "packaging",
@@ -847,19 +841,6 @@ pub const STEPS: &[Step] = &[
         time_limit: minutes(480),
         inputs: &[CRATES, "xtask/src"],
         script: r#"idle env -u MAINSTAY_BIN -u MAINSTAY_PEERS "$XTASK" mutants"#,
-        ..STEP
-    },
-    Step {
-        name: "long/oldest-rust",
-        about: "a build with Rust 1.90",
-        runs: &[Release],
-        manner: Computes,
-        time_limit: minutes(240),
-        inputs: &[PRODUCT],
-        tools: &[&OLDEST_RUST],
-        script: r#"
-            export PATH=$TARGET/tools/rust-1.90/bin:$PATH
-            idle cargo build --locked --bin mainstay --target-dir "$TARGET/oldest""#,
         ..STEP
     },
     Step {

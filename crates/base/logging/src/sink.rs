@@ -61,7 +61,7 @@ impl Output {
                     .mode(0o600)
                     .open(path)?;
                 // A crash may have cut off the last line. If the disk is full, the first real write will say so.
-                let mut last = [b'\n'];
+                let mut last = *b"\n";
                 file.read_at(&mut last, file.metadata()?.len().saturating_sub(1))?;
                 drop((last != *b"\n").then(|| file.write_all(b"\n")));
                 Some(rotation.map_or(Place::File(file), |rotation| {

@@ -72,7 +72,7 @@ struct Attempt<'a> {
 
 /// The room that an admitted write holds. Drop it once the write is visible in the view, or has failed.
 #[derive(Debug, Default)]
-pub struct Charge(SmallVec<[(Arc<InFlight>, Size); 1]>);
+pub struct Charge(SmallVec<(Arc<InFlight>, Size), 1>);
 
 #[derive(Debug, Default)]
 struct InFlight {

@@ -102,8 +102,8 @@ impl Rules {
 
     /// The limited prefixes of `key`, each with the position of its rule. A tenant's own line overrides the patterns
     /// that give the same prefix.
-    pub(crate) fn matching<'k>(&self, key: &'k [u8]) -> SmallVec<[(usize, &'k [u8]); 2]> {
-        let mut found = SmallVec::<[(usize, &[u8]); 2]>::new();
+    pub(crate) fn matching<'k>(&self, key: &'k [u8]) -> SmallVec<(usize, &'k [u8]), 2> {
+        let mut found = SmallVec::<(usize, &[u8]), 2>::new();
         // Every head that is a prefix of the key belongs to this rule or to one of its ancestors.
         let last = self
             .sorted

@@ -37,7 +37,7 @@ enum Branch {
     Failure,
 }
 
-type Puts<'a> = SmallVec<[Put<'a>; 2]>;
+type Puts<'a> = SmallVec<Put<'a>, 2>;
 
 impl<'a> Write<'a> {
     /// The puts in all branches. `may_read` says whether the client may learn the revision of a key.

@@ -56,15 +56,15 @@ fn etcd_13527_a_leader_with_a_stalled_disk_transfers_leadership() {
 fn etcd_13527_a_stalled_leader_stays_if_all_disks_are_stalled() {
     let mut trio = Trio::start(|_| {});
     let leader = trio.leader();
-    for at in 0..3 {
-        trio.members[at].wal_is_frozen = true;
+    for member in &mut trio.members {
+        member.wal_is_frozen = true;
     }
     let id = trio.members[leader].propose(put("a", ""));
     trio.pass(ELECTION * 3);
     assert_eq!(trio.leader(), leader);
     assert!(!trio.members[leader].answers.contains_key(&id));
-    for at in 0..3 {
-        trio.members[at].wal_is_frozen = false;
+    for member in &mut trio.members {
+        member.wal_is_frozen = false;
     }
     trio.settle();
     assert!(trio.members[leader].answers[&id].is_ok());

@@ -86,7 +86,7 @@ pub(crate) type ResponseHead = Response<Incoming>;
 pub(crate) struct SendError {
     pub(crate) reason: String,
     /// The request, if no byte of it was sent.
-    pub(crate) unsent: Option<Request<Outbound>>,
+    pub(crate) unsent: Option<Box<Request<Outbound>>>,
 }
 
 /// An HTTP/1.1 connection, and the task that drives it.
@@ -148,7 +148,7 @@ impl HttpConnection {
         if let Err(error) = self.sender.ready().await {
             return Err(SendError {
                 reason: text_of(&error),
-                unsent: Some(request),
+                unsent: Some(Box::new(request)),
             });
         }
         match self.sender.try_send_request(request).await {
@@ -158,7 +158,7 @@ impl HttpConnection {
             }
             Err(mut error) => Err(SendError {
                 reason: text_of(error.error()),
-                unsent: error.take_message(),
+                unsent: error.take_message().map(Box::new),
             }),
         }
     }

@@ -234,7 +234,7 @@ impl Pool {
                 Err(error) => match error.unsent {
                     // The peer had closed this idle connection before we sent anything, so try again on another
                     // connection.
-                    Some(unsent) => request = unsent,
+                    Some(unsent) => request = *unsent,
                     None => return Err(error.reason),
                 },
             }

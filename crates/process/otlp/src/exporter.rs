@@ -96,7 +96,7 @@ impl SpanProcessor for Queue {
         match self
             .backlog
             .spans
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
         {
             Ok(_) => self.batches.on_end(span),
             Err(_) => self.backlog.overflowed.store(true, Ordering::Relaxed),

@@ -38,7 +38,7 @@ fn ctrl_c_at_the_prompt_restores_the_echo() {
     match std::env::var(PART).as_deref() {
         Ok("shell") => return shell(),
         Ok(_) => {
-            cli::ctl(
+            let _ = cli::ctl(
                 cli::Program::Etcdctl,
                 &["--user", "root", "get", "a"].map(String::from),
             );

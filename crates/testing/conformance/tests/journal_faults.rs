@@ -370,7 +370,7 @@ fn relay(client: &TcpStream, port: u16, allowance: &AtomicUsize) -> io::Result<(
                 .take(u64::from(u32::from_be_bytes(length)) - 4)
                 .read_to_end(&mut message)?;
             let spend = |left: usize| Some(left.saturating_sub(1));
-            if message == IDLE && allowance.fetch_update(Ordering::SeqCst, Ordering::SeqCst, spend) <= Ok(1) {
+            if message == IDLE && allowance.try_update(Ordering::SeqCst, Ordering::SeqCst, spend) <= Ok(1) {
                 return Ok(());
             }
             { client }.write_all(&message)?;

@@ -567,7 +567,7 @@ impl Frontend {
         let deadline = self.consensus_deadline(context);
         let id = self.ids.next_id();
         // The client has only asked for a write. The alarm is our own idea.
-        let source = Some(context.source()).filter(|_| !matches!(what, WaitFor::NoSpaceAlarm));
+        let source = (!matches!(what, WaitFor::NoSpaceAlarm)).then(|| context.source());
         let data = self.proposal(field, request, id, &context.caller, source)?;
         self.wait_as(id, token, what, deadline);
         self.send_proposal(id, data);

@@ -197,7 +197,7 @@ pub enum Output {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Frame {
     /// The parts, in order. Small pieces have already been merged.
-    pub parts: SmallVec<[Bytes; 1]>,
+    pub parts: SmallVec<Bytes, 1>,
 }
 
 impl Frame {

@@ -39,7 +39,7 @@ impl InflightCommit {
     pub(crate) fn tick(&self) -> u64 {
         let count = |tick| (tick > 0).then_some(tick + 1);
         self.next_tick
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, count)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, count)
             .unwrap_or(0)
     }
 }

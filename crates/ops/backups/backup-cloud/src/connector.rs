@@ -172,7 +172,7 @@ fn is_listing(body: &[u8]) -> bool {
             // Imitations of S3 don't all call it `ListBucketResult`.
             Ok(Event::Start(root) | Event::Empty(root)) => {
                 let name = root.local_name().into_inner();
-                return name.starts_with(b"List") || name == b"EnumerationResults";
+                return name.starts_with("List") || name == "EnumerationResults";
             }
             Ok(Event::Eof) | Err(_) => return false,
             Ok(_) => {}

@@ -60,7 +60,7 @@ pub async fn host(config: &client::Config, id: MemberId) -> Option<doctor::Host>
         ..Contact::default()
     };
     let page = contact.examine(config.identity.as_ref()).await.ok()?;
-    let host = Some(&page["facts"]["host"]).filter(|_| page["member_id"] == id.0)?;
+    let host = (page["member_id"] == id.0).then(|| &page["facts"]["host"])?;
     serde_json::from_value(host.clone()).ok()
 }
 

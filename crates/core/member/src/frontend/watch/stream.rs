@@ -33,7 +33,7 @@ const ITEM_BYTES: usize = 64;
 const TAKEN_BYTES_MIN: usize = 1 << 10;
 
 /// The events of one response.
-pub(super) type EncodedEvents = SmallVec<[Bytes; 1]>;
+pub(super) type EncodedEvents = SmallVec<Bytes, 1>;
 
 /// A queued message. Of its response header, only the revision is stored here. The other header fields are filled in
 /// when the message is sent.

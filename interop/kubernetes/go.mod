@@ -4,8 +4,6 @@ module mainstay/interop/kubernetes
 
 go 1.27.0
 
-toolchain go1.27.3
-
 require (
 	go.etcd.io/etcd/client/v3 v3.7.3
 	go.etcd.io/etcd/server/v3 v3.7.3

@@ -280,11 +280,6 @@ fn copy_module() -> Result<PathBuf, String> {
     let wanted = original.display().to_string();
     if !fs::read_to_string(&stamp).is_ok_and(|from| from == wanted) {
         peers::copy_sources(&original, &copy)?;
-        // With the same Go as our own module, the two share most of their compiled packages.
-        let toolchain = peers::toolchain(&ours).ok_or("interop/kubernetes/go.mod names no toolchain")?;
-        run(peers::go_in(&ours)
-            .args(["mod", "edit", "-toolchain", &toolchain])
-            .arg(copy.join("go.mod")))?;
         // This only tests the test server that we replace.
         let _ = fs::remove_file(copy.join("pkg/storage/etcd3/testserver/test_server_test.go"));
         fs::write(&stamp, wanted).map_err(|error| format!("{}: {error}", stamp.display()))?;

@@ -121,7 +121,7 @@ fn build_kine() -> Result<(), String> {
         .arg(directory().join("kine"))
         .arg("github.com/k3s-io/kine")
         .env("CGO_ENABLED", "0"))
-    .map_err(|error| format!("{error}\nBuilding kine needs Go 1.26.5 or newer on the PATH."))
+    .map_err(|error| format!("{error}\nBuilding kine needs Go 1.27 or newer on the PATH."))
 }
 
 /// Builds the programs that read and write a WAL with etcd's own package.
@@ -195,7 +195,7 @@ fn go_build(module: &Path, program: &str, packages: &[&str]) -> Result<(), Strin
         eprintln!("building {} ...", path.display());
     }
     run(go(module, "build").arg("-o").arg(path).args(packages))
-        .map_err(|error| format!("{error}\nThe interop tests need Go 1.24 or newer on the PATH."))
+        .map_err(|error| format!("{error}\nThe interop tests need Go 1.27 or newer on the PATH."))
 }
 
 /// Prepares `go build` or `go test` in a module. All our builds use the same flags, so that they share Go's cache.
@@ -213,21 +213,11 @@ pub fn go(module: &Path, verb: &str) -> Command {
     command
 }
 
-/// Prepares a call of Go in a module. If the module names a toolchain, Go downloads that like any other module.
-pub fn go_in(module: &Path) -> Command {
+/// Prepares a call of Go in a module.
+fn go_in(module: &Path) -> Command {
     let mut command = Command::new("go");
     command.current_dir(module).env("GOWORK", "off");
-    if let Some(toolchain) = toolchain(module) {
-        command.env("GOTOOLCHAIN", toolchain);
-    }
     command
-}
-
-/// The version of Go that a module asks for, such as `go1.27.3`.
-pub fn toolchain(module: &Path) -> Option<String> {
-    let go_mod = fs::read_to_string(module.join("go.mod")).ok()?;
-    let named = go_mod.lines().find_map(|line| line.strip_prefix("toolchain "));
-    named.map(str::to_owned)
 }
 
 /// The directory in which Go keeps a module that the `go.mod` in `within` names. Downloads the module if necessary.

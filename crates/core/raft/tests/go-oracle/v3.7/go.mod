@@ -1,6 +1,6 @@
 module oracle
 
-go 1.26
+go 1.27.0
 
 require go.etcd.io/raft/v3 v3.7.0
 

@@ -1,5 +1,5 @@
 module permit
 
-go 1.26
+go 1.27.0
 
 require go.etcd.io/etcd/pkg/v3 v3.5.33

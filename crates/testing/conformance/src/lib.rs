@@ -58,20 +58,14 @@ impl Harness {
     /// another one. A test that can't do without etcd or the interop tool must be marked `#[ignore]`, because only
     /// `cargo xtask interop` builds them.
     pub fn find() -> Harness {
-        // Test executables are in `target/PROFILE/deps`, one directory below the `mainstay` binary.
-        let test = std::env::current_exe().expect("the test's own file");
-        let built = test
-            .ancestors()
-            .nth(2)
-            .expect("cargo's output directory")
-            .join("mainstay");
-        let path = |name: &str, default: PathBuf| std::env::var_os(name).map_or(default, PathBuf::from);
+        let mainstay = std::env::var_os("MAINSTAY_BIN")
+            .or_else(|| std::env::var_os("CARGO_BIN_EXE_mainstay"))
+            .expect("run this through `cargo test`, or set MAINSTAY_BIN");
+        let peers = std::env::var_os("MAINSTAY_PEERS")
+            .unwrap_or_else(|| "/MAINSTAY_PEERS is not set: run `cargo xtask interop`".into());
         Harness {
-            mainstay: path("MAINSTAY_BIN", built),
-            peers: path(
-                "MAINSTAY_PEERS",
-                "/MAINSTAY_PEERS is not set: run `cargo xtask interop`".into(),
-            ),
+            mainstay: mainstay.into(),
+            peers: peers.into(),
             has_etcd: std::env::var_os("MAINSTAY_PEERS").is_some(),
             is_long: std::env::var("MAINSTAY_INTEROP").is_ok_and(|form| form == "all"),
             env: Vec::new(),

@@ -119,7 +119,7 @@ fn main() -> ExitCode {
             .story
             .extend(lines.map(|line| line.parse().expect("a valid story")));
     }
-    let binary = options.binary.clone().unwrap_or(Harness::find().mainstay);
+    let binary = (options.binary.clone()).unwrap_or_else(|| Harness::find().mainstay);
     let drill = Drill {
         options,
         binary: binary.canonicalize().expect("the binary exists"),

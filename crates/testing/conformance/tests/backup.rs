@@ -430,7 +430,7 @@ fn a_malformed_credential_url_fails_the_backup_and_not_the_member() {
         .env
         .push(("AWS_METADATA_ENDPOINT", "127.0.0.1:1".to_owned()));
     let server = member.start(&harness, OURS, &[ONCE]);
-    eventually("both threads have tried again", || {
+    eventually("the backups keep failing with advice", || {
         (server.log().matches("is malformed").count() >= 4).then_some(())
     });
     assert!(member.metrics().contains("mainstay_backup_failing{"));

@@ -191,6 +191,8 @@ fn convert(error: &object_store::Error) -> io::Error {
     if text.contains("//169.254.169.254") {
         text +=
             "; the environment has no credentials, and the platform gave none: see docs/guides/backups.md";
+    } else if text.contains("HTTP error: Invalid URI") {
+        text += "; a URL is malformed, so check that those in the variables of the cloud have a scheme";
     }
     io::Error::new(kind, text)
 }

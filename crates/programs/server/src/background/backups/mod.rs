@@ -9,6 +9,8 @@
 //! The rest of the server never waits for these threads, except for the final upload at shutdown. A slow or unreachable
 //! backup target therefore doesn't block clients.
 
+#[cfg(test)]
+mod fake_object_store;
 mod listing;
 mod other_clusters;
 mod records;

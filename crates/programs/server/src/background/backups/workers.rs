@@ -1,8 +1,8 @@
 //! The threads that carry out the archiver's actions, and their replacement when they hang or panic.
 //!
 //! Workers can fail in two ways that return no error. A call to a network file system can block forever. And
-//! `object_store` panics on malformed input. `backup-cloud` checks the tokens first, but not every environment variable.
-//! A panic normally ends the process, and the same setting would take down every member, so our panic hook parks the
+//! `object_store` panics on some malformed responses and settings, of which `backup-cloud` can only check those that we
+//! know. A panic normally ends the process, and the same input would take down every member, so our panic hook parks the
 //! thread instead.
 //!
 //! In both cases the worker is *lost*: its action is reported as failed, and a new thread takes over. This is safe
@@ -277,8 +277,8 @@ impl Supervisor {
     fn error_of(&self, loss: Loss) -> Error {
         match loss {
             Loss::Panicked => Error::Settings(
-                "a token or URL for the bucket is malformed; check the variables and token files of the cloud for line \
-                 breaks and missing schemes, and then restart this member"
+                "the client for the bucket has failed on a malformed response or setting; check the endpoint and the \
+                 variables of the cloud, and then restart this member"
                     .to_owned(),
             ),
             Loss::Hung => Error::Target {
@@ -559,6 +559,24 @@ mod tests {
         let result = supervisor.accept(finish(&task));
         assert!(matches!(result, Some(Input::Done(Lane::Log, Ok(_)))));
         assert_eq!(failure(supervisor.time_out(now + 2 * STALL_MAX)), None);
+    }
+
+    #[test]
+    fn a_panic_in_the_library_only_fails_the_action() {
+        set_hook();
+        let (messages, inbox) = mpsc::channel();
+        let work: Work = Arc::new(|task, _jobs| {
+            TASK.set(Some(task));
+            super::super::fake_object_store::fail();
+        });
+        let mut supervisor = Supervisor::with_work(Lane::Log, String::new(), messages, work);
+        for _ in 0..2 {
+            supervisor.run(Action::ListAll, Instant::now());
+            let Ok(Message::Report(report)) = inbox.recv_timeout(PATIENCE) else {
+                panic!("no report");
+            };
+            assert!(failure(supervisor.accept(report)).unwrap().contains("malformed"));
+        }
     }
 
     #[test]

@@ -1,9 +1,11 @@
-//! Tests what happens when the leader's data file is out of space or stalled: who leads afterwards, and which errors
-//! clients receive.
+//! Tests what happens when the leader's data file is out of space, stalled or damaged: who leads afterwards, and which
+//! errors clients receive.
 
 use std::time::Duration;
 
 use api::error;
+use disk::Disk;
+use member::{Router, ToRaft};
 
 use crate::driver::requests::put_sized;
 use crate::driver::trio::{Trio, others};
@@ -14,6 +16,7 @@ const FULL: &str = "no space for the data file; requests are refused until there
 const TRANSFERS: &str = "no space for the data file; leadership transfer starting";
 const STALLED: &str = "the disk of the data file does not answer; changes wait in memory";
 const STALLED_TRANSFERS: &str = "the disk of the data file is stuck; leadership transfer starting";
+const DAMAGED_TRANSFERS: &str = "the data is damaged or disputed; leadership transfer starting";
 
 /// Starts a cluster with full-size, preallocated WAL segments, so that only the data file runs out of space.
 fn start() -> Trio {
@@ -193,4 +196,77 @@ fn leadership_rarely_moves_if_all_data_files_are_stalled() {
     trio.pass(ELECTION * 90);
     assert_eq!([0, 1, 2].map(|at| trio.logged(at, STALLED_TRANSFERS)), [1, 1, 1]);
     assert_eq!(write(&mut trio, leader), Ok(()));
+}
+
+/// Starts a cluster that scrubs often and keeps a short log. Returns it with its leader, the member from which that leader
+/// has just taken over, and the third member.
+fn start_after_a_transfer() -> (Trio, [usize; 3]) {
+    let mut trio = Trio::start(|config| {
+        config.data_check_interval = ELECTION;
+        (config.snapshot_count, config.snapshot_catchup_entries) = (5, 1);
+    });
+    let previous = trio.leader();
+    let [leader, third] = others(previous);
+    trio.call(previous, put_sized("large", 20_000));
+    // These keep later writes away from its pages. A member that needs a damaged page would be sidelined.
+    (0..6).for_each(|_| trio.call(previous, put_sized("spacer", 3000)));
+    trio.transfer(previous, leader);
+    trio.pass(ELECTION);
+    (trio, [leader, previous, third])
+}
+
+/// Flips a bit in every page that the large value fills, and waits for a scrub to notice.
+fn damage(trio: &mut Trio, at: usize) {
+    let (disk, path) = (&trio.disks[at], trio.configs[at].db_path());
+    let file = disk.open(&path, disk::Open::Read).unwrap();
+    for offset in (0..file.len().unwrap()).step_by(4096) {
+        let mut page = [0; 4096];
+        file.read_at(&mut page, offset).unwrap();
+        if page == [b'x'; 4096] {
+            disk.flip(&path, offset, 1).unwrap();
+        }
+    }
+    trio.until("a scrub finds the damage", |trio| {
+        trio.logged(at, "the data file is damaged") == 1
+    });
+}
+
+fn assert_has_kept_leading(trio: &Trio, at: usize) {
+    assert_eq!(trio.logged(at, DAMAGED_TRANSFERS), 0);
+    assert_eq!(trio.leader_of(at), Some(at));
+}
+
+#[test]
+fn a_damaged_leader_only_hands_over_to_a_voter_that_keeps_up() {
+    let (mut trio, [leader, _, slow]) = start_after_a_transfer();
+    trio.members[slow].wal_is_frozen = true;
+    assert_eq!(write(&mut trio, leader), Ok(()));
+    damage(&mut trio, leader);
+    trio.pass(ELECTION * 10);
+    assert_has_kept_leading(&trio, leader);
+    trio.members[slow].wal_is_frozen = false;
+    trio.until("that voter leads", |trio| trio.leader_of(slow) == Some(slow));
+}
+
+/// The previous leader may be damaged too. If the two took turns, neither might ever finish rebuilding the snapshot.
+#[test]
+fn a_damaged_leader_does_not_hand_back_while_it_is_sending_a_snapshot() {
+    let (mut trio, [leader, previous, behind]) = start_after_a_transfer();
+    trio.paused.insert(behind);
+    // The leader keeps entries for a member that has only been away for a minute.
+    trio.pass(ELECTION * 70);
+    (0..20).for_each(|_| trio.call(leader, put_sized("small", 10)));
+    damage(&mut trio, leader);
+    trio.lost = Some(raft::MessageKind::Snapshot);
+    trio.paused.clear();
+    trio.pass(ELECTION * 100);
+    assert_eq!(trio.logged(leader, "sending merged snapshot"), 1);
+    assert_has_kept_leading(&trio, leader);
+
+    trio.paused.insert(behind);
+    let (id, arrived) = (trio.id(behind), false);
+    (trio.members[leader].queues).to_raft(ToRaft::SnapshotSent { id, arrived });
+    trio.until("the previous leader is back", |trio| {
+        trio.leader_of(previous) == Some(previous)
+    });
 }

@@ -616,6 +616,50 @@ fn two_damaged_members_bring_the_third_up_to_date_from_their_backups() {
 }
 
 #[test]
+fn a_leader_that_cannot_rebuild_a_snapshot_leaves_its_stalled_cluster_for_a_repair() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-stalled", 3, true);
+    let replica = crate::replicas::add_replica(&mut cluster, Program::Mainstay("3.7"));
+    [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
+    (0..2).for_each(|at| cluster.spawn(at, &[&SHORT_LOG[..], &[OFTEN]].concat()));
+    cluster.wait(0);
+    cluster.make_leader(0);
+    (0..15).for_each(|n| cluster.put(0, &format!("later{n}")));
+    cluster.ctl_until_success(replica, &["get", "later14"]);
+    cluster.stop(1, Stop::Kill);
+    damage(&cluster, 0);
+    wait_for_metric(&cluster, 0, "mainstay_data_file_damaged 1");
+    cluster.spawn(2, &[]);
+    cluster.ctl_until_success(0, &["put", "afterwards", ""]);
+    assert_eq!(kept_files(&cluster, 0), 1);
+    assert_serves_the_value(&cluster, 2);
+}
+
+/// While nobody writes, such a member has every entry, but the quorum can't count on it.
+#[test]
+fn a_member_without_a_leader_tells_a_damaged_one_not_to_rely_on_it() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-leaderless", 2, false);
+    let peer = cluster.peer(0);
+    let port = peer.rsplit(':').next().and_then(|port| port.parse().ok());
+    let body = r#"{"cluster_id":1,"member_id":1,"index":1}"#;
+    let request = format!(
+        "POST /mainstay/repair HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let wait_for_warning = |is_wanted: bool| {
+        eventually("the response is as expected", || {
+            let response = conformance::http(port?, &request).ok()?;
+            let has_warning = response.contains("x-mainstay-lagging");
+            (response.contains(" 409 ") && has_warning == is_wanted).then_some(())
+        });
+    };
+    wait_for_warning(false);
+    cluster.stop(1, Stop::Kill);
+    wait_for_warning(true);
+}
+
+#[test]
 fn a_member_with_another_history_is_no_source() {
     meet_another_history("damage-history", 0);
 }

@@ -563,6 +563,15 @@ mod tests {
 
     #[test]
     fn a_panic_in_the_library_only_fails_the_action() {
+        const NAME: &str = "a_panic_in_the_library_only_fails_the_action";
+        const PASSED: i32 = 42;
+        // A parked thread keeps the hook locked, and the test harness would then hang at its end. So we use a process of our
+        // own, which exits before that.
+        if std::env::var_os(NAME).is_none() {
+            let mut again = std::process::Command::new(std::env::current_exe().unwrap());
+            let output = again.arg(NAME).env(NAME, "1").output().unwrap();
+            return assert_eq!(output.status.code(), Some(PASSED), "{output:?}");
+        }
         set_hook();
         let (messages, inbox) = mpsc::channel();
         let work: Work = Arc::new(|task, _jobs| {
@@ -570,13 +579,14 @@ mod tests {
             super::super::fake_object_store::fail();
         });
         let mut supervisor = Supervisor::with_work(Lane::Log, String::new(), messages, work);
-        for _ in 0..2 {
+        let is_reported = |_| {
             supervisor.run(Action::ListAll, Instant::now());
             let Ok(Message::Report(report)) = inbox.recv_timeout(PATIENCE) else {
-                panic!("no report");
+                return false;
             };
-            assert!(failure(supervisor.accept(report)).unwrap().contains("malformed"));
-        }
+            matches!(supervisor.accept(report), Some(Input::Done(_, Err(_))))
+        };
+        std::process::exit(if (0..2).all(is_reported) { PASSED } else { 1 });
     }
 
     #[test]

@@ -172,6 +172,7 @@ impl CertificateRules {
 pub(crate) fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
     let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     match ServerName::try_from(address.unwrap_or(host)) {
+        Ok(ServerName::DnsName(_)) => Names::of(cert).has_host(host),
         Ok(name) => check_name(cert, &name).is_ok(),
         Err(_) => {
             let names = Names::of(cert).dns;
@@ -180,9 +181,10 @@ pub(crate) fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
     }
 }
 
+/// A `ServerName` has lost any trailing dot, so we allow for one.
 fn check_name(cert: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), RustlsError> {
     match name {
-        ServerName::DnsName(host) if Names::of(cert).has_host(host.as_ref()) => Ok(()),
+        ServerName::DnsName(host) if Names::of(cert).has_host(&format!("{}.", host.as_ref())) => Ok(()),
         ServerName::IpAddress(address) if Names::of(cert).ips.contains(&(*address).into()) => Ok(()),
         _ => verify_server_name(&ParsedCertificate::try_from(cert)?, name),
     }

@@ -86,18 +86,18 @@ fn an_api_server_connects() {
     }
 }
 
-/// This will fail once etcd is built with Go 1.27. When its official releases are, update docs/guides/tls.md and
-/// `doctor`'s check `certificate-algorithm`.
+/// We build etcd with Go 1.27, the first Go with ML-DSA. Once etcd's own releases are built that way too, update
+/// docs/guides/tls.md and `doctor`'s check `certificate-algorithm`.
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
-fn etcd_refuses_to_start() {
+fn an_etcd_that_is_built_with_a_new_go_can_be_a_peer() {
     let harness = Harness::find();
     for algorithm in ALGORITHMS {
-        let mut cluster = Cluster::new(&harness, "ml-dsa-etcd", &[Program::Etcd("3.7")], &[]);
+        let programs = [Program::Etcd("3.7"), Program::Mainstay("3.7")];
+        let mut cluster = Cluster::new(&harness, "ml-dsa-etcd", &programs, &[]);
         enable_tls(&mut cluster, algorithm);
-        cluster.spawn(0, &[]);
-        assert!(!cluster.server(0).wait().success());
-        let log = cluster.server(0).log();
-        assert!(log.contains("failed to parse private key"), "{log}");
+        cluster.start_all();
+        cluster.ctl_until_success(0, &["put", "key", algorithm]);
+        assert!(cluster.ctl_until_success(1, &["get", "key"]).contains(algorithm));
     }
 }

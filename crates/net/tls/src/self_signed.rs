@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
-    KeyUsagePurpose, SanType, date_time_ymd,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
 };
 
 /// The longest validity in years.
@@ -54,7 +54,7 @@ pub fn make_self_signed(hosts: &[String], now: Duration, years: u64) -> Result<S
             params.subject_alt_names.push(name);
         }
     }
-    let key = KeyPair::generate().map_err(|error| error.to_string())?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| error.to_string())?;
     let cert = params.self_signed(&key).map_err(|error| error.to_string())?;
     Ok(SelfSigned {
         cert: cert.pem(),

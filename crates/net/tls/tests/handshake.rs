@@ -821,6 +821,8 @@ fn self_signed_certificates_are_valid_for_their_hosts() {
     let hosts = ["127.0.0.1", "localhost", "not a name", "localhost"].map(String::from);
     let made = tls::make_self_signed(&hosts, now, 2).unwrap();
     assert_eq!((made.not_after - now).as_secs(), 2 * 365 * 24 * 3600);
+    let key = rcgen::KeyPair::from_pem(&made.key).unwrap();
+    assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
     let path = |name: &str| dir.path().join(name).to_string_lossy().into_owned();
     fs::write(Path::new(&path("cert")), &made.cert).unwrap();
     fs::write(Path::new(&path("key")), &made.key).unwrap();

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    IsCa, KeyPair,
+    IsCa, KeyPair, PKCS_ECDSA_P256_SHA256,
 };
 
 /// A certificate authority (CA).
@@ -33,7 +33,7 @@ impl Keys {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         let ca = CertifiedIssuer::self_signed(params, key).expect("a certificate");
         fs::write(self.path(&format!("{name}.crt")), ca.pem()).expect("written");
         ca
@@ -60,7 +60,7 @@ impl Keys {
             ExtendedKeyUsagePurpose::ClientAuth,
         ];
         change(&mut params);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect("a key");
         let cert = params.signed_by(&key, ca).expect("a certificate");
         fs::write(self.path(&format!("{name}.crt")), cert.pem()).expect("written");
         fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).expect("written");

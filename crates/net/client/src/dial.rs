@@ -210,7 +210,7 @@ where
     };
     let name = ServerName::try_from(server.to_string())
         .map_err(|error| DialError::Temporary(handshake_failed(&error)))?;
-    let connector = TlsConnector::from(tls.config());
+    let connector = TlsConnector::from(tls.config_for(server));
     let stream = connector
         .connect(name, stream)
         .await

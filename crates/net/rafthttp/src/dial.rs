@@ -166,7 +166,7 @@ impl Dialer {
         };
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| format!("tls: {host:?} is not a valid server name"))?;
-        let handshake = TlsConnector::from(side.config()).connect(name, stream);
+        let handshake = TlsConnector::from(side.config_for(host)).connect(name, stream);
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
             Ok(Ok(stream)) => Ok(Box::new(::client::Revocable::new(stream, &side, |stream| {
                 stream.get_ref().1.peer_certificates()

@@ -24,21 +24,25 @@ impl Side<ClientConfig> {
             info.check()?;
         }
         let provider = provider::allowed(info)?;
-        server_name(info)?;
+        let name = info.server_name.as_str();
+        if !name.is_empty() && ServerName::try_from(name).is_err() {
+            return Err(Error::Settings(format!("{name:?} is not a valid server name")));
+        }
         let verified = !info.insecure_skip_verify && !info.self_cert;
         let files = TlsFiles::new(info.client_files(), verified, info, &provider)?;
         Side::with(info, alpn, provider, files, make)
     }
-}
 
-/// The configured override for the name that the server's certificate must match, if any.
-fn server_name(info: &Info) -> Result<Option<ServerName<'static>>, Error> {
-    match info.server_name.as_str() {
-        "" => Ok(None),
-        name => match ServerName::try_from(name.to_string()) {
-            Ok(name) => Ok(Some(name)),
-            Err(_) => Err(Error::Settings(format!("{name:?} is not a valid server name"))),
-        },
+    /// Like [`Side::config`], for a connection to `host`. rustls drops a trailing dot before our verifier sees the name, but
+    /// Go accepts a certificate for `etcd.example.` only if the host has that dot too.
+    pub fn config_for(&self, host: &str) -> Arc<ClientConfig> {
+        if !host.ends_with('.') || !self.info().server_name.is_empty() {
+            return self.config();
+        }
+        self.config_with(&Info {
+            server_name: host.to_owned(),
+            ..self.info().clone()
+        })
     }
 }
 
@@ -52,7 +56,7 @@ fn make(
         Some(authorities) => ServerVerifier::new(
             authorities.value().clone(),
             CertificateRules::new(info, files.revocations()),
-            server_name(info)?,
+            Some(info.server_name.clone()).filter(|name| !name.is_empty()),
             info.skip_server_name_verify,
             provider,
         ),

@@ -78,4 +78,11 @@ impl<C> Side<C> {
         }
         config.clone()
     }
+
+    /// Builds a configuration from the current files and other settings. If that fails, returns the usual one.
+    pub(crate) fn config_with(&self, info: &Info) -> Arc<C> {
+        let usual = self.config();
+        let files = &mutex::lock(&self.current).0;
+        (self.make)(info, &self.alpn, &self.provider, files).unwrap_or(usual)
+    }
 }

@@ -171,22 +171,11 @@ impl CertificateRules {
 /// name, for example because it has a wildcard, the certificate must contain exactly that text.
 pub(crate) fn is_valid_for(cert: &CertificateDer<'_>, host: &str) -> bool {
     let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let names = Names::of(cert);
     match ServerName::try_from(address.unwrap_or(host)) {
-        Ok(ServerName::DnsName(_)) => Names::of(cert).has_host(host),
-        Ok(name) => check_name(cert, &name).is_ok(),
-        Err(_) => {
-            let names = Names::of(cert).dns;
-            !host.is_empty() && names.iter().any(|name| name.eq_ignore_ascii_case(host))
-        }
-    }
-}
-
-/// A `ServerName` has lost any trailing dot, so we allow for one.
-fn check_name(cert: &CertificateDer<'_>, name: &ServerName<'_>) -> Result<(), RustlsError> {
-    match name {
-        ServerName::DnsName(host) if Names::of(cert).has_host(&format!("{}.", host.as_ref())) => Ok(()),
-        ServerName::IpAddress(address) if Names::of(cert).ips.contains(&(*address).into()) => Ok(()),
-        _ => verify_server_name(&ParsedCertificate::try_from(cert)?, name),
+        Ok(ServerName::IpAddress(address)) => names.ips.contains(&address.into()),
+        Ok(_) => names.has_host(host),
+        Err(_) => !host.is_empty() && names.dns.iter().any(|name| name.eq_ignore_ascii_case(host)),
     }
 }
 
@@ -277,7 +266,7 @@ pub(crate) struct ServerVerifier {
     authorities: Option<(Arc<Authorities>, CertificateRules)>,
     inner: Option<Arc<WebPkiServerVerifier>>,
     /// Overrides the host name that the certificate must match.
-    name: Option<ServerName<'static>>,
+    name: Option<String>,
     accepts_any_name: bool,
 }
 
@@ -285,7 +274,7 @@ impl ServerVerifier {
     pub(crate) fn new(
         authorities: Arc<Authorities>,
         rules: CertificateRules,
-        name: Option<ServerName<'static>>,
+        name: Option<String>,
         accepts_any_name: bool,
         provider: &Arc<CryptoProvider>,
     ) -> Arc<ServerVerifier> {
@@ -322,10 +311,11 @@ impl ServerCertVerifier for ServerVerifier {
         let Some((authorities, rules)) = &self.authorities else {
             return Ok(ServerCertVerified::assertion());
         };
-        let name = self.name.as_ref().unwrap_or(dialed);
-        let check_name = |cert, name| match self.accepts_any_name {
+        let host = self.name.as_deref().map_or_else(|| dialed.to_str(), Into::into);
+        let name = &ServerName::try_from(&*host).map_err(|_| RustlsError::UnsupportedNameType)?;
+        let check_name = || match self.accepts_any_name || is_valid_for(end_entity, &host) {
             true => Ok(()),
-            false => check_name(cert, name),
+            false => verify_server_name(&ParsedCertificate::try_from(end_entity)?, name),
         };
         let verified = match &self.inner {
             Some(inner) => {
@@ -334,7 +324,7 @@ impl ServerCertVerifier for ServerVerifier {
                     // name again by Go's looser rules.
                     Err(RustlsError::InvalidCertificate(CertificateError::NotValidForNameContext {
                         ..
-                    })) => check_name(end_entity, name),
+                    })) => check_name(),
                     verified => verified.map(drop),
                 }
             }
@@ -342,7 +332,7 @@ impl ServerCertVerifier for ServerVerifier {
         };
         match verified.and_then(|()| authorities.check_issuers(end_entity, intermediates, Use::Server, now)) {
             Err(_) if authorities.accepts(end_entity, intermediates, Use::Server, now) => {
-                check_name(end_entity, name)?;
+                check_name()?;
             }
             other => other.map_err(|error| with_go_reason(error, end_entity, now))?,
         }

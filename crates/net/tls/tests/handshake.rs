@@ -161,7 +161,7 @@ struct Handshake {
 fn outcome(server: &Info, client: &Info, name: &str) -> Result<Handshake, String> {
     let server = ServerSide::new(server, &["h2"]).map_err(|error| error.to_string())?;
     let client = ClientSide::new(client, &["h2"]).map_err(|error| error.to_string())?;
-    handshake(server.config(), client.config(), name)
+    handshake(server.config(), client.config_for(name), name)
 }
 
 #[test]
@@ -407,8 +407,7 @@ fn host_names_match_by_the_rules_of_go() {
     for (host, trusted, matches) in [
         ("etcd-1.ETCD", "named-ca.crt", true),
         ("dotted.example.", "named-ca.crt", true),
-        // Go would refuse this one, but rustls doesn't tell us whether the name had a dot.
-        ("dotted.example", "named-ca.crt", true),
+        ("dotted.example", "named-ca.crt", false),
         ("etcd", "named-ca.crt", false),
         ("a.b.etcd", "named-ca.crt", false),
         ("etcd-1.etcd", "ca.crt", false),

@@ -208,7 +208,7 @@ fn start_after_a_transfer() -> (Trio, [usize; 3]) {
     let previous = trio.leader();
     let [leader, third] = others(previous);
     trio.call(previous, put_sized("large", 20_000));
-    // These keep later writes away from its pages. A member that needs a damaged page would be sidelined.
+    // The spacers keep later writes off the pages of the large value, because a member that needs a damaged page is sidelined.
     (0..6).for_each(|_| trio.call(previous, put_sized("spacer", 3000)));
     trio.transfer(previous, leader);
     trio.pass(ELECTION);
@@ -253,7 +253,7 @@ fn a_damaged_leader_only_hands_over_to_a_voter_that_keeps_up() {
 fn a_damaged_leader_does_not_hand_back_while_it_is_sending_a_snapshot() {
     let (mut trio, [leader, previous, behind]) = start_after_a_transfer();
     trio.paused.insert(behind);
-    // The leader keeps entries for a member that has only been away for a minute.
+    // Wait until the leader stops keeping entries for the absent member, which it does after a minute.
     trio.pass(ELECTION * 70);
     (0..20).for_each(|_| trio.call(leader, put_sized("small", 10)));
     damage(&mut trio, leader);

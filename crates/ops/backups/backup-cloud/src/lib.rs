@@ -192,7 +192,8 @@ fn convert(error: &object_store::Error) -> io::Error {
         text +=
             "; the environment has no credentials, and the platform gave none: see docs/guides/backups.md";
     } else if text.contains("HTTP error: Invalid URI") {
-        text += "; a URL is malformed, so check that those in the variables of the cloud have a scheme";
+        text +=
+            "; a URL is malformed, so check that those in the cloud's environment variables have a scheme";
     }
     io::Error::new(kind, text)
 }

@@ -1,4 +1,4 @@
-//! Builds the `object_store` client for a bucket URL. `object_store` panics on a request with an invalid URL or header,
+//! Builds the `object_store` client for a bucket URL. `object_store` can panic on a request with an invalid URL or header,
 //! so every setting that ends up in either is validated here first.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! Checks the credentials that come from a file or a service, before `object_store` sees them.
 //!
-//! The library panics if it can't put a token into a header or a URL, or if an expiry time overflows. We make that an
+//! The library may panic if it can't put a token into a header or a URL, or if an expiry time overflows. We make that an
 //! ordinary error. The library then caches nothing, so the first request after a correction succeeds.
 
 use std::fs::File;

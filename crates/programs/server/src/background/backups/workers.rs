@@ -278,7 +278,7 @@ impl Supervisor {
         match loss {
             Loss::Panicked => Error::Settings(
                 "the client for the bucket has failed on a malformed response or setting; check the endpoint and the \
-                 variables of the cloud, and then restart this member"
+                 cloud's environment variables, and then restart this member"
                     .to_owned(),
             ),
             Loss::Hung => Error::Target {

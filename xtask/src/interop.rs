@@ -60,6 +60,10 @@ pub fn run_all(options: &Options) -> Result<(), String> {
         skipped.push("1_2_0");
     }
     let peers = peers::provide(&programs)?;
+    // That Go comes from conda-forge, which only `verify` needs.
+    if !peers.join("3.7-go1.26").exists() {
+        skipped.push("with_an_old_go");
+    }
     let wal_tools = ["waltool-3.6", "waltool-3.7"].map(|name| peers.join(name).display().to_string());
     run(tests
         .args(skipped.iter().flat_map(|text| ["--skip", text]))

@@ -163,6 +163,16 @@ const OTHER_PEERS: Tool = Tool {
     inputs: &["interop/peers interop/fake-gcs-server interop/h2spec interop/kine"],
     script: "build_peers 3.6 3.5 3.5.12 3.6.5 fake-gcs-server h2spec kine waltool",
 };
+const OLD_GO_ETCD: Tool = Tool {
+    name: "etcd-with-go-1.26",
+    stage: Outside,
+    inputs: &["interop/peers/3.7"],
+    script: r#"
+        go=$TARGET/tools/env/go-1.26
+        [ -x "$go/bin/go" ] || conda_create "$go" go-nocgo=1.26
+        idle env -u GOROOT CGO_ENABLED=0 GOTOOLCHAIN=local "$go/bin/go" build -C interop/peers/3.7 \
+            -o "$MAINSTAY_PEERS/3.7-go1.26/etcd" go.etcd.io/etcd/server/v3"#,
+};
 const NEXT_ETCD: Tool = Tool {
     name: "etcd-3.8",
     stage: Outside,
@@ -275,7 +285,7 @@ pub const STEPS: &[Step] = &[
         manner: Waits,
         time_limit: minutes(90),
         inputs: &[READ_BY_TESTS],
-        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &POSTGRES, &API_SERVER],
+        tools: &[&SERVER, &TESTS, &UTILITIES, &ETCD, &OTHER_PEERS, &OLD_GO_ETCD, &POSTGRES, &API_SERVER],
         script: r"
             RUST_TEST_THREADS=6 xtask interop --ignored --skip docs:: --skip the_death_of \
                 --skip a_history_is_linearizable_through_failovers",

@@ -86,8 +86,22 @@ fn an_api_server_connects() {
     }
 }
 
-/// We build etcd with Go 1.27, the first Go with ML-DSA. Once etcd's own releases are built that way too, update
-/// docs/guides/tls.md and `doctor`'s check `certificate-algorithm`.
+/// etcd's own releases are built with Go 1.26. Once they use a newer Go, update docs/guides/tls.md and `doctor`'s check
+/// `certificate-algorithm`.
+#[test]
+#[ignore = "needs an etcd built with Go 1.26: run `cargo xtask verify tests/black-box`"]
+fn an_etcd_that_is_built_with_an_old_go_refuses_to_start() {
+    let harness = Harness::find();
+    for algorithm in ALGORITHMS {
+        let mut cluster = Cluster::new(&harness, "ml-dsa-old-go", &[Program::Etcd("3.7-go1.26")], &[]);
+        enable_tls(&mut cluster, algorithm);
+        cluster.spawn(0, &[]);
+        assert!(!cluster.server(0).wait().success());
+        let log = cluster.server(0).log();
+        assert!(log.contains("failed to parse private key"), "{log}");
+    }
+}
+
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn an_etcd_that_is_built_with_a_new_go_can_be_a_peer() {

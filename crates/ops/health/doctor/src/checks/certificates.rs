@@ -122,7 +122,7 @@ pub(super) const ALGORITHM: Check = Check {
             let flags: Vec<String> = files.map(|file| format!("--{}", file.flag)).collect();
             let finding = (!flags.is_empty()).then(|| {
                 let text = format!(
-                    "{} has ML-DSA certificates in {}. etcd 3.7.5 and older can't use them, so they close the way \
+                    "{} has ML-DSA certificates in {}. etcd's releases up to 3.7.5 can't use them, so they close the way \
                      back to etcd.",
                     member.label(),
                     flags.join(", ")

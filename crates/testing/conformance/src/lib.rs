@@ -372,7 +372,7 @@ impl BackgroundTool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
     /// etcd of a release line: "3.5", "3.6", "3.7", or "3.8" in the long form. It can also be one of the old patch releases
-    /// "3.5.12" and "3.6.5", which come without their tools.
+    /// "3.5.12" and "3.6.5", or "3.7-go1.26" for a build with that Go. These three come without their tools.
     Etcd(&'static str),
     /// Mainstay with this `--emulated-version`. With an empty string, it follows its cluster's version.
     Mainstay(&'static str),
@@ -472,6 +472,11 @@ impl Member {
     /// The port of the client URL.
     pub fn client_port(&self) -> u16 {
         self.client
+    }
+
+    /// The port of the peer URL.
+    pub fn peer_port(&self) -> u16 {
+        self.peer
     }
 
     /// Fetches `/metrics`. Panics if the server doesn't respond, so that a check for an absent metric can't pass by

@@ -594,16 +594,20 @@ fn a_damaged_leader_rebuilds_the_snapshot_that_its_quorum_needs() {
     assert!(bytes.is_some_and(|bytes| bytes < 1_000_000), "{bytes:?}");
 }
 
+/// Stops all three voters, and lets m0 and m1 go on with these `flags` until m2 would need a snapshot.
+fn leave_straggler_behind(cluster: &mut Cluster, flags: &[&str]) {
+    [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
+    (0..2).for_each(|at| cluster.spawn(at, &[&SHORT_LOG[..], flags].concat()));
+    cluster.wait(0);
+    (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
+}
+
 #[test]
 fn two_damaged_members_bring_the_third_up_to_date_from_their_backups() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-two", 3, true);
     let target = start_backups(&mut cluster, &[]);
-    [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
-    let flags = [&SHORT_LOG[..], &[&target, "--backup-log-interval=1s", OFTEN]].concat();
-    (0..2).for_each(|at| cluster.spawn(at, &flags));
-    cluster.wait(0);
-    (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
+    leave_straggler_behind(&mut cluster, &[&target, "--backup-log-interval=1s", OFTEN]);
     for at in 0..2 {
         damage(&cluster, at);
         wait_for_metric(&cluster, at, "mainstay_data_file_damaged 1");
@@ -620,12 +624,9 @@ fn a_leader_that_cannot_rebuild_a_snapshot_leaves_its_stalled_cluster_for_a_repa
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-stalled", 3, true);
     let replica = crate::replicas::add_replica(&mut cluster, Program::Mainstay("3.7"));
-    [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
-    (0..2).for_each(|at| cluster.spawn(at, &[&SHORT_LOG[..], &[OFTEN]].concat()));
-    cluster.wait(0);
+    leave_straggler_behind(&mut cluster, &[OFTEN]);
     cluster.make_leader(0);
-    (0..15).for_each(|n| cluster.put(0, &format!("later{n}")));
-    cluster.ctl_until_success(replica, &["get", "later14"]);
+    cluster.ctl_until_success(replica, &["get", "next14"]);
     cluster.stop(1, Stop::Kill);
     damage(&cluster, 0);
     wait_for_metric(&cluster, 0, "mainstay_data_file_damaged 1");
@@ -635,28 +636,60 @@ fn a_leader_that_cannot_rebuild_a_snapshot_leaves_its_stalled_cluster_for_a_repa
     assert_serves_the_value(&cluster, 2);
 }
 
-/// While nobody writes, such a member has every entry, but the quorum can't count on it.
+/// While nobody writes, a member that is cut off from its leader has every entry, but the quorum can't count on it.
 #[test]
 fn a_member_without_a_leader_tells_a_damaged_one_not_to_rely_on_it() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-leaderless", 2, false);
-    let peer = cluster.peer(0);
-    let port = peer.rsplit(':').next().and_then(|port| port.parse().ok());
-    let body = r#"{"cluster_id":1,"member_id":1,"index":1}"#;
-    let request = format!(
-        "POST /mainstay/repair HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    let wait_for_warning = |is_wanted: bool| {
-        eventually("the response is as expected", || {
-            let response = conformance::http(port?, &request).ok()?;
-            let has_warning = response.contains("x-mainstay-lagging");
-            (response.contains(" 409 ") && has_warning == is_wanted).then_some(())
-        });
+    let port = cluster.members[0].peer_port();
+    let wait_for = |text: &str| {
+        eventually(text, || {
+            page(port, "/mainstay/repair").contains(text).then_some(())
+        })
     };
-    wait_for_warning(false);
+    wait_for(r#""has_leader":true"#);
     cluster.stop(1, Stop::Kill);
-    wait_for_warning(true);
+    wait_for(r#""has_leader":false"#);
+}
+
+#[test]
+fn a_member_of_three_restores_its_backups_before_it_stops() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-prepared", 3, true);
+    start_backups(&mut cluster, &[OFTEN]);
+    // Only m0 has the backups, and the others are no source.
+    for at in [2, 1] {
+        cluster.stop(at, Stop::Term);
+        cluster.spawn(at, &[OFTEN, "--auto-repair-limit=0"]);
+        cluster.wait(at);
+    }
+    for at in [2, 1] {
+        damage(&cluster, at);
+        wait_for_metric(&cluster, at, "mainstay_data_file_damaged 1");
+    }
+    damage(&cluster, 0);
+    wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert!(cluster.server(0).log().contains(r#""source":"the backups""#));
+    assert_serves_the_value(&cluster, 0);
+}
+
+#[test]
+fn a_sidelined_voter_of_two_leaves_the_moment_of_its_repair_to_the_operator() {
+    let harness = Harness::find();
+    let mut cluster = start_beyond_repair(&harness, "damage-pair", 0);
+    cluster.ctl_until_success(0, &["member", "remove", &cluster.id(2)]);
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &["--auto-repair-limit=1"]);
+    cluster.wait(0);
+    damage(&cluster, 0);
+    cluster.try_ctl(1, &["txn"], COLD_TXN);
+    wait_for_metric(&cluster, 0, "mainstay_sidelined 1");
+    wait_for_log(&mut cluster, 0, "the cluster would lose its quorum");
+    cluster.ctl_until_success(1, &["put", "meanwhile", ""]);
+    assert!(!cluster.server(0).log().contains("stopping to repair"));
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &["--auto-repair-limit=1"]);
+    assert!(cluster.ctl_until_success(0, &["get", "cold"]).contains(VALUE));
 }
 
 #[test]
@@ -1257,10 +1290,7 @@ fn a_sidelined_member_repairs_itself_if_no_other_member_can_serve() {
     // With one damaged member, the quorum needs its snapshot. With two, the quorum consists of sidelined members.
     for damaged in 1..=2 {
         let mut cluster = start_beyond_repair(&harness, &format!("damage-no-server-{damaged}"), 0);
-        [2, 1, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
-        (0..2).for_each(|at| cluster.spawn(at, &[&SHORT_LOG[..], &["--auto-repair-limit=1"]].concat()));
-        cluster.wait(0);
-        (0..15).for_each(|n| cluster.put(0, &format!("next{n}")));
+        leave_straggler_behind(&mut cluster, &["--auto-repair-limit=1"]);
         (0..damaged).for_each(|at| damage(&cluster, at));
         assert_fails(
             &cluster,

@@ -9,7 +9,7 @@
 //! [`Sources`]. docs/decisions/damage.md explains the design.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -86,6 +86,19 @@ pub struct Request {
     pub member_id: MemberId,
     /// Its commit index if it wants an [`offer`], or `None` if it wants the copy.
     pub index: Option<LogIndex>,
+}
+
+/// What a running member tells a damaged one about itself. etcd and Mainstay 1.2 don't answer that question.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Status {
+    /// Whether it knows of a leader.
+    pub has_leader: bool,
+    /// The last entry that it has synced to its WAL.
+    pub durable: LogIndex,
+    /// Whether it will go on storing entries. It won't if its disk is full, or if it is about to stop for its own repair.
+    pub accepts_entries: bool,
+    /// Whether it trusts its data enough to serve clients.
+    pub serves: bool,
 }
 
 /// The copies outside the member's own directory. Files must be synced, and lie in the directory of the data file.
@@ -239,17 +252,27 @@ pub fn check_limit(dirs: &Directories, repairs_max: usize, unix_ms: u64) -> Resu
     Ok(())
 }
 
-/// Whether the cluster keeps its quorum while the member `own` stops for a repair, if `running` are the others that work.
-/// A cluster of one has to stop sooner or later, and its WAL may not reach back far enough for long.
-pub fn can_spare(own: MemberId, members: &[Member], running: &BTreeSet<MemberId>) -> bool {
-    let voters = Vec::from_iter(
-        members
-            .iter()
-            .filter(|member| !member.is_learner)
-            .map(|member| member.id),
-    );
-    let others = voters.iter().filter(|id| **id != own && running.contains(id));
-    !voters.contains(&own) || voters.len() == 1 || others.count() >= quorum::majority(voters.len())
+/// Whether the member `own` may stop for a repair, given the `statuses` of the members that have answered.
+///
+/// A quorum of the other voters has to confirm that it has a leader and every entry up to `newest`, and one of those voters
+/// must serve clients. The exception is a cluster's only voter, which has to stop sooner or later.
+pub fn can_spare(
+    own: MemberId,
+    members: &[Member],
+    statuses: &BTreeMap<MemberId, Status>,
+    newest: LogIndex,
+) -> bool {
+    let voters = Vec::from_iter(members.iter().filter(|it| !it.is_learner).map(|it| it.id));
+    let others = (voters.iter().filter(|id| **id != own)).filter_map(|id| statuses.get(id));
+    let fit = Vec::from_iter(others.filter(|it| it.has_leader && it.accepts_entries && it.durable >= newest));
+    let is_confirmed = fit.len() >= quorum::majority(voters.len()) && fit.iter().any(|it| it.serves);
+    is_confirmed || !voters.contains(&own) || voters.len() == 1
+}
+
+/// Where a running member leaves the copy that it has prepared with [`Repair::prepare_own_copy`]. Any start but that of its
+/// repair removes the file.
+pub fn prepared_copy(dirs: &Directories) -> PathBuf {
+    dirs.data_file().with_extension("tmp.prepared")
 }
 
 /// The answer of a healthy member, whose data file is `rows`, to one that has committed the entries up to `index`.
@@ -426,7 +449,7 @@ impl<'a> Repair<'a> {
     }
 
     /// Asks the other members for a copy, on behalf of a running member. That member must not stop unless one of them
-    /// offers a copy or [`Repair::check_own_sources`] succeeds, because it may not be able to start again.
+    /// offers a copy or [`Repair::prepare_own_copy`] succeeds, because it may not be able to start again.
     pub fn ask_members(
         &self,
         sources: &mut dyn Sources,
@@ -445,10 +468,10 @@ impl<'a> Repair<'a> {
         self.others.iter().map(ask).collect()
     }
 
-    /// Checks that the WAL or the backups could replace the data file `rows` of a running member, which must be no newer
-    /// than this `Repair`. Only a trial proves that, so it takes as long as a repair. The error also lists the `obstacles`
-    /// of the other sources.
-    pub fn check_own_sources(
+    /// Builds a replacement for the data file `rows` of a running member from its WAL or the backups, and leaves it at
+    /// [`prepared_copy`], so that the member only has to stop briefly. `rows` must be no newer than this `Repair`. The error
+    /// also lists the `obstacles` of the other sources.
+    pub fn prepare_own_copy(
         mut self,
         sources: &mut dyn Sources,
         rows: &bbolt::Snapshot,
@@ -463,11 +486,8 @@ impl<'a> Repair<'a> {
                 .map_err(|obstacle| obstacle.of("backups"))?;
         }
         let copy = self.rebuild(sources, obstacles)?;
-        // The whole cluster waits for the repair of its only voter, so that shouldn't do the work again.
-        if !self.is_only_voter() || self.dirs.rename(&copy, &self.trial_file()).is_err() {
-            self.remove(&copy);
-        }
-        Ok(())
+        let renamed = self.dirs.rename(&copy, &prepared_copy(self.dirs));
+        Ok(renamed.inspect_err(|_| self.remove(&copy))?)
     }
 
     /// Rebuilds the data file `rows` of a running member from its WAL or the backups, so that it can be sent as a snapshot.
@@ -503,11 +523,6 @@ impl<'a> Repair<'a> {
         self.replay_everything().or_else(|in_wal| {
             self.restore_as_last_resort(sources, [in_wal].into_iter().chain(obstacles).collect())
         })
-    }
-
-    /// Where a running member leaves the result of a successful trial. Any start but that of its repair removes it.
-    fn trial_file(&self) -> PathBuf {
-        self.dirs.data_file().with_extension("tmp.trial")
     }
 
     /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
@@ -546,13 +561,13 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// The number of voters besides this member.
-    pub fn other_voters(&self) -> usize {
-        self.others.iter().filter(|member| !member.is_learner).count()
+    /// The voters besides this member.
+    pub fn other_voters(&self) -> Vec<Member> {
+        self.others.iter().filter(|it| !it.is_learner).cloned().collect()
     }
 
     fn is_only_voter(&self) -> bool {
-        self.other_voters() == 0
+        self.others.iter().all(|member| member.is_learner)
     }
 
     /// Fails with `risk`, unless an operator has passed `--accept-loss`.
@@ -569,12 +584,12 @@ impl<'a> Repair<'a> {
     /// Gets a good copy for [`install`] from the first source that has one.
     pub(crate) fn find_copy(mut self, sources: &mut dyn Sources) -> Result<GoodCopy, Obstacle> {
         self.check_wal_end(sources)?;
-        let trial = self.trial_file();
-        if self.operator.is_none() && self.prepare(&trial, Checksums::Required).is_ok() {
+        let prepared = prepared_copy(self.dirs);
+        if self.operator.is_none() && self.prepare(&prepared, Checksums::Optional).is_ok() {
             let is_from_wal = self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))?;
             return Ok(GoodCopy::new(
                 if is_from_wal { "its own WAL" } else { "the backups" },
-                &trial,
+                &prepared,
             ));
         }
         let mut obstacles = match self.replay_everything() {
@@ -892,9 +907,28 @@ fn no_source(obstacles: &[Obstacle]) -> Obstacle {
 mod tests {
     use super::*;
 
+    const NEWEST: LogIndex = LogIndex(9);
+    const FIT: Status = Status {
+        has_leader: true,
+        durable: NEWEST,
+        accepts_entries: true,
+        serves: true,
+    };
+
+    /// Whether member 1 may stop.
+    fn may_stop(voters: &[u64], learners: &[u64], statuses: impl IntoIterator<Item = (u64, Status)>) -> bool {
+        let members = Vec::from_iter(voters.iter().chain(learners).map(|id| Member {
+            id: MemberId(*id),
+            is_learner: learners.contains(id),
+            ..Member::default()
+        }));
+        let statuses = statuses.into_iter().map(|(id, status)| (MemberId(id), status));
+        can_spare(MemberId(1), &members, &statuses.collect(), NEWEST)
+    }
+
     #[test]
     fn a_member_only_leaves_a_cluster_that_keeps_its_quorum() {
-        // Member 1 is damaged. Each row has the voters, the learners, the running members and the answer.
+        // Each row has the voters, the learners, the members that answer and the result.
         type Ids = &'static [u64];
         let table: [(Ids, Ids, Ids, bool); 7] = [
             (&[1], &[2], &[], true),
@@ -906,17 +940,30 @@ mod tests {
             (&[2, 3], &[1], &[], true),
         ];
         for (voters, learners, running, expected) in table {
-            let members = Vec::from_iter(voters.iter().chain(learners).map(|id| Member {
-                id: MemberId(*id),
-                is_learner: learners.contains(id),
-                ..Member::default()
-            }));
-            let running = running.iter().copied().map(MemberId).collect();
+            let statuses = running.iter().map(|id| (*id, FIT));
             assert_eq!(
-                can_spare(MemberId(1), &members, &running),
+                may_stop(voters, learners, statuses),
                 expected,
                 "{voters:?} {running:?}"
             );
         }
+    }
+
+    #[test]
+    fn the_remaining_quorum_has_to_be_able_to_take_writes() {
+        let may_leave_to = |second, third| may_stop(&[1, 2, 3], &[], [(2, second), (3, third)]);
+        let changes: [fn(&mut Status); 3] = [
+            |status| status.has_leader = false,
+            |status| status.durable = NEWEST - 1,
+            |status| status.accepts_entries = false,
+        ];
+        for change in changes {
+            let mut unfit = FIT;
+            change(&mut unfit);
+            assert!(!may_leave_to(FIT, unfit), "{unfit:?}");
+        }
+        let sidelined = Status { serves: false, ..FIT };
+        assert!(may_leave_to(FIT, sidelined));
+        assert!(!may_leave_to(sidelined, sidelined));
     }
 }

@@ -3,7 +3,7 @@
 //! A repair always happens during a start, before the member is opened. A running member that finds damage executes its
 //! program anew as soon as [`wait_for_turn`] allows. Until then, it rebuilds the snapshots that it has to send.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -23,8 +23,8 @@ use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
 use recovery::repair::{
-    Obstacle, Repair, Request, Sources, Witness, can_spare, check_limit, find_damage, is_intact,
-    newest_backup, restore_backup,
+    Obstacle, Repair, Request, Sources, Status, Witness, can_spare, check_limit, find_damage, is_intact,
+    newest_backup, prepared_copy, restore_backup,
 };
 use state_machine::Member;
 use types::{LogIndex, MemberId};
@@ -32,7 +32,7 @@ use types::{LogIndex, MemberId};
 use crate::background::auto_cluster;
 use crate::clock::unix_ms;
 use crate::driver::Event;
-use crate::peers::codec::{LAGGING_HEADER, REPAIR_PATH, REPAIRING_HEADER, SERVES_HEADER};
+use crate::peers::codec::REPAIR_PATH;
 use crate::requests::front_thread::Common;
 use crate::startup::bootstrap::{self, Gauge, StandIn, StartError, Waiter};
 
@@ -51,7 +51,9 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// How long a member stays in its cluster after it has left for a repair in vain.
 const REST: Duration = Duration::from_secs(60);
-/// During a copy, we ask the source this often whether its cluster still has a leader.
+/// A voter that takes longer than this to sync an entry would slow down every write while the quorum depends on it.
+const SYNC_MAX: Duration = Duration::from_millis(250);
+/// During a copy, we ask the voters this often whether they still have a leader.
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// A cluster that has lost its leader for longer than an election takes needs our vote.
 const NEEDED_AFTER: Duration = Duration::from_secs(2);
@@ -133,8 +135,9 @@ impl Stopped<'_> {
             {
                 others.cluster_id = repair.cluster_id.0;
                 others.member_id = repair.member_id;
+                others.voters = repair.other_voters();
                 // One or two voters never have a quorum without us, so every later attempt would be given up too.
-                others.may_return = patience < Duration::MAX && repair.other_voters() > 1;
+                others.may_return = patience < Duration::MAX && others.voters.len() > 1;
                 others.had_leader_at = (!self.has_turn).then(Instant::now);
                 transport = Some(self.listen(repair, &inbox)?);
             }
@@ -263,14 +266,10 @@ pub fn wait_for_turn(
             let sends_snapshots = has_rebuilt && !common.shared.is_sidelined();
             outage = Outage::follow(outage, &common).filter(|_| !sends_snapshots);
             let long_outage = outage.filter(|outage| outage.since.elapsed() > STUCK_AFTER);
-            // We announce it before we ask, so that of two members that decide at once, at least one hears of the other.
-            let is_leaving = &common.driver.is_leaving_for_repair;
-            is_leaving.store(true, Ordering::SeqCst);
             let asked = Instant::now();
             let Err(obstacle) = check_leaving(&common, &mut others, long_outage) else {
                 return drop(events.send(Event::MayRepair));
             };
-            is_leaving.store(false, Ordering::SeqCst);
             let text = "the repair of the data file has to wait";
             reasons.report(text, &obstacle.to_string(), &thread_log);
             // The cluster may get stuck at any moment.
@@ -364,76 +363,86 @@ impl Outage {
         let shared = &common.shared;
         let is_stalled =
             shared.raft_status.committed() == self.committed && shared.durable() > self.committed;
-        let serves_nothing = |member: &Member| {
-            let response = probe(&common.dialer, member, NEEDED_AFTER);
-            let served = response.and_then(|it| it.header(SERVES_HEADER)?.parse().ok());
-            served.is_some_and(|index| LogIndex(index) < self.committed)
+        let serves_nothing = |it: &Status| !it.serves || it.durable < self.committed;
+        let nobody_serves = || {
+            let mut members = connected_members(shared);
+            members.retain(|it| !it.is_learner || it.id.is_replica());
+            let statuses = statuses(&common.dialer, &members, NEEDED_AFTER);
+            statuses.filter(|(_, it)| serves_nothing(it)).count() == members.len()
         };
-        let may_serve =
-            |it: &&Member| (!it.is_learner || it.id.is_replica()) && shared.active_since(it.id).is_some();
-        let members = &shared.cluster_info().members;
-        is_stalled || (shared.is_sidelined() && members.iter().filter(may_serve).all(serves_nothing))
+        is_stalled || (shared.is_sidelined() && nobody_serves())
     }
+}
+
+fn connected_members(shared: &member::Shared) -> Vec<Member> {
+    let mut members = shared.cluster_info().members.clone();
+    members.retain(|member| shared.active_since(member.id).is_some());
+    members
 }
 
 /// Checks that the member can stop: there is a source and room for its copy, and either the cluster can do without the
 /// member or the `outage` goes on.
 fn check_leaving(common: &Common, others: &mut Others<'_>, outage: Option<Outage>) -> Result<(), Obstacle> {
-    let config = &common.config;
     let shared = &common.shared;
-    let passing = |text: &str| Err(Obstacle::Passing(text.to_owned()));
     if shared.availability() != Availability::Available {
-        return passing("the cluster isn't available");
+        return Err(Obstacle::Passing("the cluster isn't available".to_owned()));
     }
     // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
     let is_urgent = shared.is_sidelined() || outage.is_some();
     check_room(common, if is_urgent { 1 } else { 2 })?;
     if shared.journal.is_some() {
-        return check_limit(others.dirs, config.auto_repair_limit, unix_ms());
+        return check_limit(others.dirs, common.config.auto_repair_limit, unix_ms());
     }
-    let check_quorum = |answers: &dyn Fn(&MemberId) -> bool| {
-        if is_dispensable(shared, answers) || outage.is_some_and(|outage| outage.goes_on(common)) {
-            return Ok(());
-        }
-        passing("the cluster would lose its quorum")
+    // Looking for a source is expensive, so we first make sure that it could lead somewhere.
+    check_quorum(common, outage)?;
+    find_source(common, others)?;
+    // We announce it before we ask again, so that of two members that decide at once, at least one hears of the other.
+    let is_leaving = &common.driver.is_leaving_for_repair;
+    is_leaving.store(true, Ordering::SeqCst);
+    check_quorum(common, outage).inspect_err(|_| {
+        is_leaving.store(false, Ordering::SeqCst);
+        drop(others.dirs.disk.remove_file(&prepared_copy(others.dirs)));
+    })
+}
+
+/// Checks that stopping this member takes nothing away from the cluster's clients.
+fn check_quorum(common: &Common, outage: Option<Outage>) -> Result<(), Obstacle> {
+    let shared = &common.shared;
+    let ask = || BTreeMap::from_iter(statuses(&common.dialer, &connected_members(shared), NEEDED_AFTER));
+    let is_dispensable = || {
+        // Our own log may be behind as well.
+        let durable = ask().into_values().map(|status| status.durable);
+        let newest = durable.fold(shared.raft_status.committed(), LogIndex::max);
+        std::thread::sleep(SYNC_MAX);
+        can_spare(shared.member_id, &shared.cluster_info().members, &ask(), newest)
     };
-    // Each step is more expensive than the one before, so we keep making sure that it could lead somewhere.
-    check_quorum(&|_| true)?;
+    if outage.is_some_and(|outage| outage.goes_on(common)) || is_dispensable() {
+        return Ok(());
+    }
+    let text =
+        "the cluster would lose its quorum, since only voters that are up to date and run Mainstay 2 count";
+    Err(Obstacle::Passing(text.to_owned()))
+}
+
+/// Checks that another member offers a copy, or else prepares one from the WAL or the backups.
+fn find_source(common: &Common, others: &mut Others<'_>) -> Result<(), Obstacle> {
+    let shared = &common.shared;
     let rows = common.views.load().db.clone();
-    let repair = Repair::new(others.dirs, config.auto_repair_limit, unix_ms())?;
+    let repair = Repair::new(others.dirs, common.config.auto_repair_limit, unix_ms())?;
     let is_serving = !shared.is_sidelined();
-    // `Others::call` fills this in again.
-    others.answering.clear();
     let offers = repair.ask_members(others, is_serving, |id| shared.active_since(id).is_some());
-    check_quorum(&|id| others.answering.contains(id))?;
     if offers.iter().any(Result::is_ok) {
         return Ok(());
     }
-    let trial = repair.check_own_sources(
-        others,
-        &rows,
-        is_serving,
-        offers.into_iter().filter_map(Result::err),
-    );
+    let obstacles = offers.into_iter().filter_map(Result::err);
+    let prepared = repair.prepare_own_copy(others, &rows, is_serving, obstacles);
     drop(rows);
-    match trial {
+    match prepared {
         Ok(()) => others.forget_trials(),
         Err(_) if reads_again(common, &mut others.recheck) => {}
         Err(obstacle) => return Err(obstacle),
     }
-    check_quorum(&|id| others.answering.contains(id))
-}
-
-/// Whether the cluster can do without this member, if it relies on the connected members for which `answers` is true.
-fn is_dispensable(shared: &member::Shared, answers: impl Fn(&MemberId) -> bool) -> bool {
-    let members = &shared.cluster_info().members;
-    let ids = members.iter().map(|member| member.id);
-    let running = BTreeSet::from_iter(ids.filter(|id| shared.active_since(*id).is_some() && answers(id)));
-    // A cluster of two never has a vote to spare, but must not be left with a member that serves nothing.
-    let all_voters_run = members
-        .iter()
-        .all(|it| it.is_learner || it.id == shared.member_id || running.contains(&it.id));
-    can_spare(shared.member_id, members, &running) || (shared.is_sidelined() && all_voters_run)
+    Ok(())
 }
 
 /// Whether the data file is intact after all, as when its storage has only been away for a moment. A restart is then the
@@ -470,8 +479,8 @@ struct Others<'a> {
     may_return: bool,
     /// When the cluster was last able to do without us. `None` if it has had to stop for this repair from the outset.
     had_leader_at: Option<Instant>,
-    /// The members that have answered, and can store new entries.
-    answering: Vec<MemberId>,
+    /// The other voters, as far as a stopped member knows them.
+    voters: Vec<Member>,
     /// When the running member may download the backups again, and what to say until then.
     trial: Option<(Instant, Obstacle)>,
     trial_pause: Duration,
@@ -491,7 +500,7 @@ impl<'a> Others<'a> {
             answers_by: None,
             may_return: false,
             had_leader_at: None,
-            answering: Vec::new(),
+            voters: Vec::new(),
             trial: None,
             trial_pause: PAUSE_MIN,
             recheck: bbolt::Scrub::default(),
@@ -507,7 +516,7 @@ impl<'a> Others<'a> {
         (self.answers_by).map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()))
     }
 
-    /// Sends a [`Request`], notes what the response says about that member, and returns its body.
+    /// Sends a [`Request`], and returns the body of the response.
     fn call(&mut self, member: &Member, index: Option<LogIndex>) -> Result<String, Obstacle> {
         let request = Request {
             cluster_id: self.cluster_id,
@@ -529,10 +538,6 @@ impl<'a> Others<'a> {
             }
         }
         let response = response.map_err(Obstacle::Passing)?;
-        let is_fit = response.header(LAGGING_HEADER).is_none() && response.header(REPAIRING_HEADER).is_none();
-        if is_fit && !self.answering.contains(&member.id) {
-            self.answering.push(member.id);
-        }
         let text = String::from_iter(
             String::from_utf8_lossy(&response.body)
                 .trim()
@@ -550,34 +555,47 @@ impl<'a> Others<'a> {
     }
 }
 
-/// Sends `member` a request without a body, which it answers at once.
-fn probe(dialer: &Dialer, member: &Member, timeout: Duration) -> Option<HttpResponse> {
-    let ask = |url: &String| bootstrap::send(dialer, url, Call::get(REPAIR_PATH, timeout)).ok();
-    member.peer_urls.iter().find_map(ask)
+/// Asks all `members` at once for their status, and yields the answers that arrive within `timeout`.
+fn statuses(
+    dialer: &Dialer,
+    members: &[Member],
+    timeout: Duration,
+) -> impl Iterator<Item = (MemberId, Status)> + use<> {
+    let deadline = Instant::now() + timeout;
+    let (sender, answers) = channel();
+    for member in members {
+        let (sender, dialer, member) = (sender.clone(), dialer.clone(), member.clone());
+        let ask = move || {
+            let send = |url: &String| bootstrap::send(&dialer, url, Call::get(REPAIR_PATH, timeout)).ok();
+            let response = member.peer_urls.iter().find_map(send)?;
+            let status = serde_json::from_slice(&response.body).ok()?;
+            sender.send((member.id, status)).ok()
+        };
+        drop(std::thread::Builder::new().spawn(ask));
+    }
+    let time_left = move || deadline.saturating_duration_since(Instant::now());
+    std::iter::from_fn(move || answers.recv_timeout(time_left()).ok())
 }
 
-/// Whether `member` has a leader, or `None` if it doesn't say.
-fn has_leader(dialer: &Dialer, member: &Member) -> Option<bool> {
-    serde_json::from_slice(&probe(dialer, member, NEEDED_AFTER)?.body).ok()
+/// Whether any of the `voters` has a leader, or `None` if none of them says.
+fn has_leader(dialer: &Dialer, voters: &[Member]) -> Option<bool> {
+    let mut answers = statuses(dialer, voters, NEEDED_AFTER).map(|(_, status)| status.has_leader);
+    answers.next().map(|first| first || answers.any(|it| it))
 }
 
 impl Sources for Others<'_> {
     fn responsive(&mut self, members: &[Member]) -> BTreeSet<MemberId> {
-        let (sender, answers) = channel();
-        for member in members {
-            let (sender, dialer, member) = (sender.clone(), self.dialer.clone(), member.clone());
-            drop(
-                std::thread::Builder::new()
-                    .spawn(move || probe(&dialer, &member, ASK_EVERY).map(|_| sender.send(member.id))),
-            );
-        }
-        drop(sender);
-        std::iter::from_fn(|| answers.recv_timeout(ASK_EVERY).ok()).collect()
+        statuses(self.dialer, members, ASK_EVERY)
+            .map(|(id, _)| id)
+            .collect()
     }
 
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
         let offer = self.call(member, Some(index))?;
-        if has_leader(self.dialer, member).is_none() {
+        if statuses(self.dialer, std::slice::from_ref(member), NEEDED_AFTER)
+            .next()
+            .is_none()
+        {
             let text = "it may run Mainstay 1.2, which compares only keys";
             return Err(Obstacle::Passing(text.to_owned()));
         }
@@ -592,7 +610,7 @@ impl Sources for Others<'_> {
         let mut is_receiving = false;
         let began = Instant::now();
         loop {
-            match has_leader(self.dialer, member) {
+            match has_leader(self.dialer, &self.voters) {
                 Some(true) => self.had_leader_at = Some(Instant::now()),
                 // A small copy gets its chance, however long the source has taken to offer it.
                 Some(false)
@@ -639,11 +657,11 @@ impl Sources for Others<'_> {
         }
         let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
         let backups = self.backups.ok_or_else(|| lasting("there are none"))?;
-        // A restore can't be given up, so it has to wait until we know that the cluster can do without us.
-        if self.may_return && self.answers_by.is_some() {
-            return Err(Obstacle::Passing(
-                "the cluster may need our vote first".to_owned(),
-            ));
+        // A restore can't be given up when the cluster needs our vote, so we do it once we are running again.
+        if self.may_return {
+            let text =
+                "the cluster may need our vote first, so they are left for later, or for 'mainstay repair'";
+            return Err(Obstacle::Passing(text.to_owned()));
         }
         let identities = (backups.identities()).map_err(|_| lasting("this member can't decrypt them"))?;
         if let Some((inbox, _)) = &self.inbox {
@@ -704,7 +722,7 @@ impl gocompat::log::Log for Inbox {
 
 impl RaftHandler for Inbox {
     fn refusal(&self) -> Option<HttpResponse> {
-        Some(HttpResponse::error(503, "it is damaged too").with(REPAIRING_HEADER, "1"))
+        Some(HttpResponse::error(503, "it is damaged too"))
     }
 
     fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String> {

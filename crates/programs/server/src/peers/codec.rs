@@ -23,12 +23,6 @@ pub const AUTO_CLUSTER_BYTES_MAX: usize = 256 << 10;
 
 /// The path at which a member asks for help with its damaged data file.
 pub const REPAIR_PATH: &str = "/mainstay/repair";
-/// The header in the response of a member that is being repaired itself, or is about to stop for that.
-pub const REPAIRING_HEADER: &str = "x-mainstay-repairing";
-/// The header in the response of a member that can't store new entries, and so doesn't count towards a quorum.
-pub const LAGGING_HEADER: &str = "x-mainstay-lagging";
-/// The header with the last entry whose data a member can serve, which is 0 if it distrusts its data.
-pub const SERVES_HEADER: &str = "x-mainstay-serves";
 
 /// The path of a request to the leader.
 pub fn leader_request_path(request: LeaderRequest) -> String {

@@ -8,11 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use rafthttp::{HttpResponse, Responder};
-use recovery::repair::{Obstacle, Request, Witness, offer};
+use recovery::repair::{Obstacle, Request, Status, Witness, offer};
 use serde_json::json;
 use types::{LogIndex, MemberId, Term};
 
-use crate::peers::codec::{LAGGING_HEADER, REPAIRING_HEADER, SERVES_HEADER};
 use crate::requests::front_thread::Common;
 
 /// How long we keep the other member waiting, in the hope of a better answer.
@@ -41,32 +40,16 @@ enum Comparison {
     Finished(Instant),
 }
 
-/// Responds from a thread of its own, because it has to read the WAL. A request without a body only asks whether we have a leader,
-/// and what we can serve.
+/// A request without a body asks for our [`Status`]. Any other gets a thread of its own, because it has to read the WAL.
 pub fn respond(common: &Arc<Common>, body: &[u8], responder: Responder) {
     if body.is_empty() {
-        let shared = &common.shared;
-        let serves = shared
-            .distrusts_data()
-            .map_or(shared.durable(), |_| LogIndex::ZERO);
-        let response = HttpResponse::ok(&has_leader(common).to_string());
-        return responder.send(response.with(SERVES_HEADER, &serves.0.to_string()));
+        return responder.send(HttpResponse::ok(&json!(status(common)).to_string()));
     }
     let Ok(request) = serde_json::from_slice::<Request>(body) else {
         return responder.send(HttpResponse::error(400, "the request is invalid"));
     };
-    if common.driver.is_leaving_for_repair.load(Ordering::SeqCst) {
-        return responder.send(HttpResponse::error(503, "it is damaged too").with(REPAIRING_HEADER, "1"));
-    }
     let common = common.clone();
-    let run = move || {
-        let mut response = encode(answer_in_turn(&common, &request));
-        // While nobody writes, a member that is cut off from the leader lacks no entries.
-        if is_lagging(&common, &request) || !has_leader(&common) {
-            response = response.with(LAGGING_HEADER, "1");
-        }
-        responder.send(response);
-    };
+    let run = move || responder.send(encode(answer_in_turn(&common, &request)));
     // Without a thread, the connection closes, and the member asks again.
     let thread = std::thread::Builder::new().name("repair-source".into());
     drop(thread.spawn(run));
@@ -83,14 +66,15 @@ fn encode(answer: Result<Answer, Obstacle>) -> HttpResponse {
     HttpResponse::ok(&body.to_string())
 }
 
-fn has_leader(common: &Common) -> bool {
-    common.shared.raft_status.leader() != MemberId::NONE
-}
-
-/// Whether the other member can't count on us to keep the quorum while it is away.
-fn is_lagging(common: &Common, request: &Request) -> bool {
-    let lacks_entries = request.index.is_some_and(|index| index > common.shared.durable());
-    lacks_entries || common.shared.raft_status.a_disk_is_full()
+fn status(common: &Common) -> Status {
+    let shared = &common.shared;
+    let is_leaving = common.driver.is_leaving_for_repair.load(Ordering::SeqCst);
+    Status {
+        has_leader: shared.raft_status.leader() != MemberId::NONE,
+        durable: shared.durable(),
+        accepts_entries: !is_leaving && !shared.raft_status.a_disk_is_full(),
+        serves: shared.distrusts_data().is_none(),
+    }
 }
 
 /// Answers one member at a time, after a short wait if we have yet to compare our data or to catch up.
@@ -103,8 +87,8 @@ fn answer_in_turn(common: &Common, request: &Request) -> Result<Answer, Obstacle
     let is_damaged = common.views.load().db.damage().is_some();
     loop {
         let is_compared = !is_damaged && comparison.poll(common);
-        let is_ready = (is_compared || is_damaged) && !is_lagging(common, request);
-        if is_ready || Instant::now() >= until {
+        let has_caught_up = request.index.is_none_or(|index| index <= common.shared.durable());
+        if is_damaged || (is_compared && has_caught_up) || Instant::now() >= until {
             return answer(common, request, is_compared);
         }
         std::thread::sleep(POLL_EVERY);

@@ -131,6 +131,8 @@ pub struct Config {
     pub host_whitelist: Vec<String>,
     pub data_check_interval: Duration,
     pub auto_repair_limit: usize,
+    /// The path of `--config-file`, if the settings have come from a file.
+    pub config_file: Option<String>,
     pub auto_disarm: bool,
     pub serve_before_ready: bool,
     pub quota_guard: bool,
@@ -387,8 +389,7 @@ fn read_sources(
         Some(Value::Text(path)) if !path.is_empty() => Some(path.clone()),
         _ => variable("config-file"),
     };
-    let from_file = path.is_some();
-    match path {
+    match &path {
         None => {
             refuse_unsupported_flags(&given)?;
             env::apply(sources.env, &mut given, notices)?;
@@ -404,7 +405,7 @@ fn read_sources(
             // environment.
             let wants_journal = journal::is_mentioned(&given, sources.env);
             given = Given::default();
-            let text = (sources.read_file)(&path)
+            let text = (sources.read_file)(path)
                 .map_err(|error| ConfigError::Invalid(format!("open {path}: {}", of_system(&error))))?;
             file::apply(&text, &mut given, notices)?;
             if wants_journal && given.get("journal").is_none() {
@@ -422,7 +423,7 @@ fn read_sources(
                 Notice::info(
                     "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided",
                 )
-                .with("path", &path),
+                .with("path", path),
             );
         }
     }
@@ -433,7 +434,7 @@ fn read_sources(
     if journal.is_none() {
         mode_change::check(&given, auto_cluster.as_ref(), sources, list_dir).map_err(ConfigError::Invalid)?;
     }
-    let mut config = resolve::resolve(&given, from_file, sources.default_host, notices)?;
+    let mut config = resolve::resolve(&given, path.is_some(), sources.default_host, notices)?;
     if journal.is_some() {
         config.listen_peer_urls.clear();
         config.initial_advertise_peer_urls.clear();
@@ -442,6 +443,7 @@ fn read_sources(
     Ok(Loaded::Run(Box::new(Config {
         auto_cluster,
         journal,
+        config_file: path,
         ..config
     })))
 }

@@ -279,6 +279,7 @@ fn assemble(s: &Settings<'_>) -> Result<Config, ConfigError> {
         host_whitelist: s.list("host-whitelist"),
         data_check_interval: s.span("data-check-interval"),
         auto_repair_limit: usize::try_from(s.uint("auto-repair-limit")).unwrap_or(usize::MAX),
+        config_file: None,
         auto_disarm: s.flag("auto-disarm"),
         serve_before_ready: s.flag("serve-before-ready"),
         quota_guard: s.flag("quota-guard"),

@@ -73,6 +73,11 @@ fn overwrite_copies(path: &Path, text: &[u8]) -> usize {
     copies
 }
 
+/// Damages a stopped member so badly that it can't start before its repair.
+fn empty_data_file(cluster: &Cluster, at: usize) {
+    fs::write(cluster.members[at].db(), "").expect("emptied");
+}
+
 fn assert_serves_the_value(cluster: &Cluster, at: usize) {
     let printed = cluster.ctl_until_success(at, &["get", "key", "--print-value-only"]);
     assert_eq!(printed.split(' ').next(), Some(VALUE));
@@ -334,7 +339,7 @@ fn members_stop_waiting_for_a_source_once_their_own_files_are_intact_again() {
         fs::read(cluster.members[at].db()).expect("a data file")
     });
     for at in [0, 1] {
-        damage(&cluster, at);
+        empty_data_file(&cluster, at);
         cluster.spawn(at, &[]);
         wait_for_log(&mut cluster, at, "waiting for a good copy");
     }
@@ -413,7 +418,7 @@ fn a_lone_member_repairs_itself_from_its_backups_and_stops_without_them() {
 }
 
 #[test]
-fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
+fn a_member_that_cannot_start_waits_for_another_and_copies_its_data_even_without_a_quorum() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-copy", 3, true);
     cluster.put(2, "before");
@@ -421,36 +426,105 @@ fn a_member_waits_for_another_and_copies_its_data_even_without_a_quorum() {
     cluster.stop(2, Stop::Term);
     cluster.put(0, "after");
     (0..2).for_each(|at| cluster.stop(at, Stop::Term));
-    damage(&cluster, 2);
+    empty_data_file(&cluster, 2);
     cluster.spawn(2, &[]);
     wait_for_log(&mut cluster, 2, "waiting for a good copy");
     let port = cluster.members[2].client_port();
-    // A start only waits five seconds for its source, which a slow machine can miss.
-    let keep_waiting = |cluster: &mut Cluster| {
-        if page(port, "/metrics").contains("\nmainstay_sidelined 1") {
-            cluster.stop(2, Stop::Kill);
-            cluster.spawn(2, &[]);
-        }
-    };
-    let is_repairing = || page(port, "/readyz").contains("repairing");
-    let (live, health, status) = eventually("m2 waits throughout our requests", || {
-        keep_waiting(&mut cluster);
-        is_repairing().then_some(())?;
-        let health = page(port, "/health?exclude=NOSPACE&serializable=true");
-        let seen = (page(port, "/livez"), health, mainstay(&cluster, 2, "status"));
-        is_repairing().then_some(seen)
-    });
+    assert!(page(port, "/readyz").contains("repairing"));
+    let health = page(port, "/health?exclude=NOSPACE&serializable=true");
+    let (live, status) = (page(port, "/livez"), mainstay(&cluster, 2, "status"));
     assert!(live.contains("ok") && health.contains(r#""health":"true""#));
     assert!(status.contains("is repairing its damaged data file"), "{status}");
     cluster.spawn(0, &[]);
-    eventually("m2 copies the data of m0", || {
-        keep_waiting(&mut cluster);
-        cluster.server(2).log().contains("the member m0").then_some(())
-    });
+    wait_for_log(&mut cluster, 2, "the member m0");
     assert_serves_the_value(&cluster, 2);
     assert_eq!((cluster.id(2), kept_files(&cluster, 2)), (id, 1));
     cluster.restart(2, Stop::Kill);
     cluster.agree(&[0, 2]);
+}
+
+/// The line of a member's log that has this text.
+fn log_line(cluster: &mut Cluster, at: usize, text: &str) -> String {
+    wait_for_log(cluster, at, text);
+    let log = cluster.server(at).log();
+    log.lines()
+        .find(|line| line.contains(text))
+        .expect("a line")
+        .to_owned()
+}
+
+#[test]
+fn a_member_votes_while_it_copies_another_and_keeps_the_copy_for_its_next_start() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-running-copy", 3, true);
+    [2, 1].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
+    damage(&cluster, 2);
+    cluster.spawn(2, &[]);
+    assert!(log_line(&mut cluster, 2, "prepared a good copy").contains("the member m0"));
+    wait_for_log(&mut cluster, 2, "a good copy is ready");
+    cluster.ctl_until_success(0, &["put", "meanwhile", ""]);
+    assert_eq!(kept_files(&cluster, 2), 0);
+    // The source is gone by the time of the repair.
+    [2, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Kill));
+    (1..3).for_each(|at| cluster.spawn(at, &[]));
+    assert!(log_line(&mut cluster, 2, "repaired the data file").contains("it had prepared"));
+    assert_serves_the_value(&cluster, 2);
+    assert!(cluster.ctl(2, &["get", "meanwhile"]).contains("meanwhile"));
+    cluster.agree(&[1, 2]);
+}
+
+#[test]
+fn peer_urls_that_the_others_once_had_do_not_keep_them_from_being_sources() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-moved", 3, true);
+    // This port accepts connections, and never answers. Its URL is the first in sorted order.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let old = format!(
+        "http://0.0.0.0:{}",
+        silent.local_addr().expect("an address").port()
+    );
+    for at in [0, 1] {
+        for urls in [format!("{},{old}", cluster.peer(at)), cluster.peer(at)] {
+            cluster.ctl_until_success(
+                at,
+                &[
+                    "member",
+                    "update",
+                    &cluster.id(at),
+                    &format!("--peer-urls={urls}"),
+                ],
+            );
+        }
+    }
+    cluster.put(2, "moved");
+    cluster.stop(2, Stop::Term);
+    empty_data_file(&cluster, 2);
+    cluster.spawn(2, &[]);
+    assert_serves_the_value(&cluster, 2);
+}
+
+#[test]
+fn a_member_does_not_restart_into_a_changed_configuration_file() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-config", 1, false);
+    cluster.stop(0, Stop::Term);
+    let member = &cluster.members[0];
+    let (path, client, peer) = (member.dir.join("etcd.yml"), member.client_port(), member.peer());
+    let settings = format!(
+        "name: m0\ndata-dir: {}\nlisten-peer-urls: {peer}\ndata-check-interval: 1s\n\
+         listen-client-urls: http://127.0.0.1:{client}\nadvertise-client-urls: http://127.0.0.1:{client}\n",
+        member.data().display()
+    );
+    fs::write(&path, &settings).expect("written");
+    cluster.spawn(0, &[&format!("--config-file={}", path.display())]);
+    cluster.wait(0);
+    fs::write(&path, "[unfinished").expect("written");
+    damage(&cluster, 0);
+    wait_for_log(&mut cluster, 0, "--config-file has changed");
+    cluster.put(0, "meanwhile");
+    fs::write(&path, &settings).expect("written");
+    wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert_serves_the_value(&cluster, 0);
 }
 
 #[test]
@@ -567,7 +641,7 @@ fn an_empty_file_is_replaced_even_right_after_a_snapshot_from_the_leader() {
     cluster.spawn(2, &[]);
     assert_serves_the_value(&cluster, 2);
     cluster.stop(2, Stop::Term);
-    fs::write(cluster.members[2].db(), "").expect("emptied");
+    empty_data_file(&cluster, 2);
     cluster.spawn(2, &[]);
     assert_serves_the_value(&cluster, 2);
     assert!(cluster.server(2).log().contains("the member m"));
@@ -620,7 +694,7 @@ fn two_damaged_members_bring_the_third_up_to_date_from_their_backups() {
 }
 
 #[test]
-fn a_leader_that_cannot_rebuild_a_snapshot_leaves_its_stalled_cluster_for_a_repair() {
+fn a_damaged_leader_gets_the_snapshot_that_its_quorum_needs_from_a_replica() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-stalled", 3, true);
     let replica = crate::replicas::add_replica(&mut cluster, Program::Mainstay("3.7"));
@@ -632,8 +706,8 @@ fn a_leader_that_cannot_rebuild_a_snapshot_leaves_its_stalled_cluster_for_a_repa
     wait_for_metric(&cluster, 0, "mainstay_data_file_damaged 1");
     cluster.spawn(2, &[]);
     cluster.ctl_until_success(0, &["put", "afterwards", ""]);
-    assert_eq!(kept_files(&cluster, 0), 1);
     assert_serves_the_value(&cluster, 2);
+    assert!(log_line(&mut cluster, 0, "prepared a good copy").contains("the member m3"));
 }
 
 /// While nobody writes, a member that is cut off from its leader has every entry, but the quorum can't count on it.
@@ -668,8 +742,8 @@ fn a_member_of_three_restores_its_backups_before_it_stops() {
         wait_for_metric(&cluster, at, "mainstay_data_file_damaged 1");
     }
     damage(&cluster, 0);
-    wait_for_log(&mut cluster, 0, "repaired the data file");
-    assert!(cluster.server(0).log().contains(r#""source":"the backups""#));
+    assert!(log_line(&mut cluster, 0, "prepared a good copy").contains("the backups"));
+    assert!(log_line(&mut cluster, 0, "repaired the data file").contains("it had prepared"));
     assert_serves_the_value(&cluster, 0);
 }
 
@@ -728,7 +802,7 @@ fn meet_another_history(name: &str, last_leader: usize) {
     );
     fs::remove_dir_all(&data).expect("removed");
     conformance::copy(&old, &data);
-    damage(&cluster, 2);
+    empty_data_file(&cluster, 2);
     cluster.spawn(2, &[]);
     wait_for_log(&mut cluster, 2, "it has another history");
     assert!(

@@ -89,8 +89,10 @@ pub struct Request {
 }
 
 /// What a running member tells a damaged one about itself. etcd and Mainstay 1.2 don't answer that question.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Status {
+    /// The member that answers.
+    pub member_id: MemberId,
     /// Whether it knows of a leader.
     pub has_leader: bool,
     /// The last entry that it has synced to its WAL.
@@ -99,6 +101,10 @@ pub struct Status {
     pub accepts_entries: bool,
     /// Whether it trusts its data enough to serve clients.
     pub serves: bool,
+    /// The members to which it is connected.
+    pub connected: Vec<MemberId>,
+    /// Whether it has asked for a copy of a data file, and is waiting for that.
+    pub awaits_copy: bool,
 }
 
 /// The copies outside the member's own directory. Files must be synced, and lie in the directory of the data file.
@@ -188,9 +194,13 @@ pub struct Repair<'a> {
 pub fn find_damage(dirs: &Directories) -> Option<String> {
     match local::open(dirs, &dirs.data_file()) {
         Ok(Some(db)) => {
-            // The check reads every page, and `db` remembers the first damaged one.
-            if !db.check().is_empty() {
-                return db.damage().map(|damage| damage.to_string());
+            // The check reads every page, and `db` remembers the first damaged one. Without checksums, damage may only
+            // show in the structure of the tree.
+            if let Some(problem) = db.check().first() {
+                return Some(
+                    db.damage()
+                        .map_or(problem.to_string(), |damage| damage.to_string()),
+                );
             }
             let (index, _) = schema::consistent_index(&db.snapshot()).ok()?;
             let snapshot_index = Log::read(dirs).ok()?.snapshot.index;
@@ -254,8 +264,9 @@ pub fn check_limit(dirs: &Directories, repairs_max: usize, unix_ms: u64) -> Resu
 
 /// Whether the member `own` may stop for a repair, given the `statuses` of the members that have answered.
 ///
-/// A quorum of the other voters has to confirm that it has a leader and every entry up to `newest`, and one of those voters
-/// must serve clients. The exception is a cluster's only voter, which has to stop sooner or later.
+/// A quorum of the other voters has to confirm that it has a leader and every entry up to `newest`. One of them must be able
+/// to lead it, so it has to serve clients and reach the rest. The exception is a cluster's only voter, which has to stop sooner
+/// or later.
 pub fn can_spare(
     own: MemberId,
     members: &[Member],
@@ -263,14 +274,17 @@ pub fn can_spare(
     newest: LogIndex,
 ) -> bool {
     let voters = Vec::from_iter(members.iter().filter(|it| !it.is_learner).map(|it| it.id));
-    let others = (voters.iter().filter(|id| **id != own)).filter_map(|id| statuses.get(id));
-    let fit = Vec::from_iter(others.filter(|it| it.has_leader && it.accepts_entries && it.durable >= newest));
-    let is_confirmed = fit.len() >= quorum::majority(voters.len()) && fit.iter().any(|it| it.serves);
-    is_confirmed || !voters.contains(&own) || voters.len() == 1
+    let is_fit = |it: &Status| it.has_leader && it.accepts_entries && it.durable >= newest;
+    let mut fit = statuses.clone();
+    fit.retain(|id, status| *id != own && voters.contains(id) && is_fit(status));
+    let could_lead = |status: &Status| {
+        let followers = fit.keys().filter(|id| status.connected.contains(id)).count();
+        status.serves && 1 + followers >= quorum::majority(voters.len())
+    };
+    fit.values().any(could_lead) || !voters.contains(&own) || voters.len() == 1
 }
 
-/// Where a running member leaves the copy that it has prepared with [`Repair::prepare_own_copy`]. Any start but that of its
-/// repair removes the file.
+/// Where [`Repair::prepare_copy`] leaves its result. A start either installs that file or removes it, and etcd removes it too.
 pub fn prepared_copy(dirs: &Directories) -> PathBuf {
     dirs.data_file().with_extension("tmp.prepared")
 }
@@ -448,36 +462,16 @@ impl<'a> Repair<'a> {
         })
     }
 
-    /// Asks the other members for a copy, on behalf of a running member. That member must not stop unless one of them
-    /// offers a copy or [`Repair::prepare_own_copy`] succeeds, because it may not be able to start again.
-    pub fn ask_members(
-        &self,
-        sources: &mut dyn Sources,
-        is_serving: bool,
-        is_connected: impl Fn(MemberId) -> bool,
-    ) -> Vec<Result<(), Obstacle>> {
-        // The whole cluster would wait for a copy from a replica.
-        if is_serving && self.is_only_voter() {
-            return Vec::new();
-        }
-        // A voter that hangs would keep us waiting. A replica may be fine, since it only has to connect to the leader.
-        let ask = |member: &Member| match member.is_learner || is_connected(member.id) {
-            true => self.ask(member, sources),
-            false => Err(Obstacle::passing("it isn't connected").of(&label(member))),
-        };
-        self.others.iter().map(ask).collect()
-    }
-
-    /// Builds a replacement for the data file `rows` of a running member from its WAL or the backups, and leaves it at
-    /// [`prepared_copy`], so that the member only has to stop briefly. `rows` must be no newer than this `Repair`. The error
-    /// also lists the `obstacles` of the other sources.
-    pub fn prepare_own_copy(
+    /// Gets a replacement for the data file `rows` of a running member, and leaves it at [`prepared_copy`], so that the member
+    /// only has to stop briefly. `rows` must be no newer than this `Repair`.
+    ///
+    /// Returns where the data has come from, or `None` if an earlier copy only had to be brought up to date.
+    pub fn prepare_copy(
         mut self,
         sources: &mut dyn Sources,
         rows: &bbolt::Snapshot,
         is_serving: bool,
-        obstacles: impl IntoIterator<Item = Obstacle>,
-    ) -> Result<(), Obstacle> {
+    ) -> Result<Option<String>, Obstacle> {
         self.live = Some(rows.clone());
         // The whole cluster would wait for the target, which `check_wal_end` may need.
         if is_serving && self.is_only_voter() {
@@ -485,12 +479,16 @@ impl<'a> Repair<'a> {
                 .newest_backup(LogIndex::MAX)
                 .map_err(|obstacle| obstacle.of("backups"))?;
         }
-        let copy = self.rebuild(sources, obstacles)?;
-        let renamed = self.dirs.rename(&copy, &prepared_copy(self.dirs));
-        Ok(renamed.inspect_err(|_| self.remove(&copy))?)
+        let GoodCopy { source, path } = self.first_good_copy(sources)?;
+        let prepared = prepared_copy(self.dirs);
+        if path == prepared {
+            return Ok(None);
+        }
+        (self.dirs.rename(&path, &prepared)).inspect_err(|_| self.remove(&path))?;
+        Ok(Some(source))
     }
 
-    /// Rebuilds the data file `rows` of a running member from its WAL or the backups, so that it can be sent as a snapshot.
+    /// Rebuilds the data file `rows` of a running member from its prepared copy, its WAL or the backups, to be sent as a snapshot.
     /// The result ends with the same entry as `rows`, which must be no newer than this `Repair`. It is checked like the
     /// copy for a repair, and its file has no name, so the space is free again once the result is dropped.
     pub fn rebuild_snapshot(
@@ -502,7 +500,13 @@ impl<'a> Repair<'a> {
         self.live = Some(rows.clone());
         // The backups may have gone on since, and a restore mustn't go beyond `rows`.
         self.committed = end;
-        let path = self.rebuild(sources, [])?;
+        let prepared = prepared_copy(self.dirs);
+        let is_behind = end_of(self.dirs, &prepared).is_ok_and(|its_end| its_end <= end);
+        let path = match is_behind && self.prepare(&prepared, Checksums::Optional).is_ok() {
+            true => prepared,
+            false => (self.replay_everything())
+                .or_else(|in_wal| self.restore_as_last_resort(sources, vec![in_wal]))?,
+        };
         let opened = self.dirs.open_read_only(&path);
         self.remove(&path);
         let copy = opened.map_err(Error::from)?.snapshot();
@@ -514,19 +518,8 @@ impl<'a> Repair<'a> {
         }
     }
 
-    /// Gets a good copy from the WAL, or else from the backups. If both fail, the error also lists the other `obstacles`.
-    fn rebuild(
-        &self,
-        sources: &mut dyn Sources,
-        obstacles: impl IntoIterator<Item = Obstacle>,
-    ) -> Result<PathBuf, Obstacle> {
-        self.replay_everything().or_else(|in_wal| {
-            self.restore_as_last_resort(sources, [in_wal].into_iter().chain(obstacles).collect())
-        })
-    }
-
-    /// Replaces the data file of the stopped member from the first source that works: its WAL, a copy that it has
-    /// received earlier, another member, or the backups. It is safe to crash at any point, and to try again.
+    /// Replaces the data file of the stopped member from the first source that works: its prepared copy, its WAL,
+    /// a snapshot that it has received, another member, or the backups. It is safe to crash at any point, and to try again.
     pub fn run(self, sources: &mut dyn Sources, unix_ms: u64) -> Result<Repaired, Obstacle> {
         let dirs = self.dirs;
         let GoodCopy { source, path } = self.find_copy(sources)?;
@@ -561,12 +554,8 @@ impl<'a> Repair<'a> {
         Ok(())
     }
 
-    /// The voters besides this member.
-    pub fn other_voters(&self) -> Vec<Member> {
-        self.others.iter().filter(|it| !it.is_learner).cloned().collect()
-    }
-
-    fn is_only_voter(&self) -> bool {
+    /// Whether no other member has a vote.
+    pub fn is_only_voter(&self) -> bool {
         self.others.iter().all(|member| member.is_learner)
     }
 
@@ -584,19 +573,23 @@ impl<'a> Repair<'a> {
     /// Gets a good copy for [`install`] from the first source that has one.
     pub(crate) fn find_copy(mut self, sources: &mut dyn Sources) -> Result<GoodCopy, Obstacle> {
         self.check_wal_end(sources)?;
-        let prepared = prepared_copy(self.dirs);
-        if self.operator.is_none() && self.prepare(&prepared, Checksums::Optional).is_ok() {
-            let is_from_wal = self.dirs.wal_continues((LogIndex::ZERO, Term::ZERO))?;
-            return Ok(GoodCopy::new(
-                if is_from_wal { "its own WAL" } else { "the backups" },
-                &prepared,
-            ));
+        self.first_good_copy(sources)
+    }
+
+    fn first_good_copy(&mut self, sources: &mut dyn Sources) -> Result<GoodCopy, Obstacle> {
+        if self.operator.is_none()
+            && let Ok(path) = self.adopt(&prepared_copy(self.dirs), Checksums::Optional)
+        {
+            return Ok(GoodCopy::new("the copy that it had prepared", &path));
         }
         let mut obstacles = match self.replay_everything() {
             Ok(path) => return Ok(GoodCopy::new("its own WAL", &path)),
             Err(obstacle) => vec![obstacle],
         };
-        if let Some(path) = self.dirs.received_base()? {
+        // A running member installs its snapshots in another way.
+        if self.live.is_none()
+            && let Some(path) = self.dirs.received_base()?
+        {
             let (end, _) = end_of(self.dirs, &path)?;
             // A received copy that is older than the damaged file would need a replay, which would change the copy.
             if self.applied.is_none_or(|applied| end >= applied) {
@@ -621,9 +614,7 @@ impl<'a> Repair<'a> {
         // Whatever is wrong with this copy, the member's next one will be newer.
         let try_again = |obstacle: Obstacle| Obstacle::Passing(format!("{}: {obstacle}", label(member)));
         let copy = sources.fetch(member).map_err(try_again)?;
-        self.adopt(&copy)
-            .inspect_err(|_| self.remove(&copy))
-            .map_err(try_again)
+        self.adopt(&copy, Checksums::Required).map_err(try_again)
     }
 
     /// Builds a data file from nothing but the WAL.
@@ -794,9 +785,13 @@ impl<'a> Repair<'a> {
         result.inspect_err(|_| self.remove(copy))
     }
 
-    /// Makes a member's copy one that the WAL continues, and returns its new path.
-    fn adopt(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
-        self.prepare(copy, Checksums::Required)?;
+    /// Verifies a copy, makes it one that the WAL continues, and returns its new path. A copy that fails is removed.
+    fn adopt(&self, copy: &Path, checksums: Checksums) -> Result<PathBuf, Obstacle> {
+        self.prepare(copy, checksums)?;
+        self.join_to_wal(copy).inspect_err(|_| self.remove(copy))
+    }
+
+    fn join_to_wal(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
         let end = end_of(self.dirs, copy)?;
         if self.dirs.wal_continues(end)? {
             return Ok(copy.to_owned());
@@ -804,6 +799,10 @@ impl<'a> Repair<'a> {
         let (index, _) = end;
         if index <= self.commit_index() {
             return Err(Obstacle::passing("our WAL doesn't continue its copy"));
+        }
+        // The WAL of a running member is in use, and will probably have caught up by the time that it stops.
+        if self.live.is_some() {
+            return Ok(copy.to_owned());
         }
         let opened = Wal::open(&self.dirs.disk, &self.dirs.wal_dir(), &self.log.snapshot);
         let (wal, recovered) = opened.map_err(Error::from)?;
@@ -908,12 +907,19 @@ mod tests {
     use super::*;
 
     const NEWEST: LogIndex = LogIndex(9);
-    const FIT: Status = Status {
-        has_leader: true,
-        durable: NEWEST,
-        accepts_entries: true,
-        serves: true,
-    };
+
+    fn fit(id: u64) -> (u64, Status) {
+        let status = Status {
+            member_id: MemberId(id),
+            has_leader: true,
+            durable: NEWEST,
+            accepts_entries: true,
+            serves: true,
+            connected: (1..=5).filter(|other| *other != id).map(MemberId).collect(),
+            awaits_copy: false,
+        };
+        (id, status)
+    }
 
     /// Whether member 1 may stop.
     fn may_stop(voters: &[u64], learners: &[u64], statuses: impl IntoIterator<Item = (u64, Status)>) -> bool {
@@ -940,7 +946,7 @@ mod tests {
             (&[2, 3], &[1], &[], true),
         ];
         for (voters, learners, running, expected) in table {
-            let statuses = running.iter().map(|id| (*id, FIT));
+            let statuses = running.iter().copied().map(fit);
             assert_eq!(
                 may_stop(voters, learners, statuses),
                 expected,
@@ -951,19 +957,25 @@ mod tests {
 
     #[test]
     fn the_remaining_quorum_has_to_be_able_to_take_writes() {
-        let may_leave_to = |second, third| may_stop(&[1, 2, 3], &[], [(2, second), (3, third)]);
-        let changes: [fn(&mut Status); 3] = [
-            |status| status.has_leader = false,
-            |status| status.durable = NEWEST - 1,
-            |status| status.accepts_entries = false,
+        // Each row has a fault, and says whether member 1 may stop if only member 2 has it. It never may if member 3 has it too.
+        type Fault = fn(&mut Status);
+        let table: [(Fault, bool); 5] = [
+            (|status| status.has_leader = false, false),
+            (|status| status.durable = NEWEST - 1, false),
+            (|status| status.accepts_entries = false, false),
+            (|status| status.serves = false, true),
+            (|status| status.connected = vec![MemberId(1)], true),
         ];
-        for change in changes {
-            let mut unfit = FIT;
-            change(&mut unfit);
-            assert!(!may_leave_to(FIT, unfit), "{unfit:?}");
+        for (fault, expected) in table {
+            let mut statuses = [fit(2), fit(3)];
+            for (at, expected) in [(0, expected), (1, false)] {
+                fault(&mut statuses[at].1);
+                assert_eq!(
+                    may_stop(&[1, 2, 3], &[], statuses.clone()),
+                    expected,
+                    "{statuses:?}"
+                );
+            }
         }
-        let sidelined = Status { serves: false, ..FIT };
-        assert!(may_leave_to(FIT, sidelined));
-        assert!(!may_leave_to(sidelined, sidelined));
     }
 }

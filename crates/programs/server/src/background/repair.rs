@@ -1,18 +1,18 @@
 //! The sockets and threads around `recovery::repair`, with which a member replaces its damaged data file.
 //!
-//! A repair always happens during a start, before the member is opened. A running member that finds damage executes its
-//! program anew as soon as [`wait_for_turn`] allows. Until then, it rebuilds the snapshots that it has to send.
+//! A running member that finds damage prepares a good copy, and executes its program anew as soon as [`wait_for_turn`] allows.
+//! The start then installs the copy. Until then, the member rebuilds the snapshots that it has to send.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use client::page::REPAIRING;
-use disk::{Lock, Open};
+use disk::{Disk, Lock, Open};
 use doubts::Doubt;
 use gocompat::log::LogLine;
 use listener::{Listener, ListenerKind};
@@ -53,10 +53,12 @@ const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
 const REST: Duration = Duration::from_secs(60);
 /// A voter that takes longer than this to sync an entry would slow down every write while the quorum depends on it.
 const SYNC_MAX: Duration = Duration::from_millis(250);
-/// During a copy, we ask the voters this often whether they still have a leader.
-const ASK_EVERY: Duration = Duration::from_millis(500);
-/// A cluster that has lost its leader for longer than an election takes needs our vote.
-const NEEDED_AFTER: Duration = Duration::from_secs(2);
+/// How long we wait for a member's status, which it gives at once.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Members that give their status within this time are asked for a copy first.
+const PROMPT_ANSWER: Duration = Duration::from_millis(500);
+/// A prepared copy is brought up to date this often, so that the WAL keeps reaching back to it.
+const REFRESH_EVERY: Duration = Duration::from_secs(60);
 /// How many pages we read at a time to see whether the damage has gone.
 const RECHECK_PAGES: u64 = 256;
 
@@ -89,7 +91,7 @@ pub enum Outcome {
 /// A member that isn't open yet.
 pub struct Stopped<'a> {
     pub repairs_max: usize,
-    /// Whether the previous process has made sure that the cluster can do without this member for a while.
+    /// Whether the previous process has stopped in order to repair the file.
     pub has_turn: bool,
     pub config: &'a member::Config,
     pub dirs: &'a Directories,
@@ -106,18 +108,17 @@ impl Stopped<'_> {
         let began = Instant::now();
         let path = self.dirs.data_file();
         log.warn("repairing the damaged data file").error(damage).emit();
-        let (events, arrivals) = channel();
         let inbox = Arc::new(Inbox {
             reason: Mutex::new("it is looking for a good copy".to_owned()),
-            events,
+            receiver: CopyReceiver::default(),
+            disk: self.dirs.disk.clone(),
         });
         let clients = self
             .listeners
             .iter()
             .filter(|listener| listener.kind != ListenerKind::Peer);
         let _stand_in = StandIn::start(clients, inbox.clone(), log)?;
-        let mut others = Others::new(self.dialer, self.dirs, self.backups);
-        others.inbox = Some((&inbox, arrivals));
+        let mut others = Others::new(self.dialer, self.dirs, self.backups, Asker::Stopped(&inbox));
         others.answers_by = began.checked_add(patience).filter(|_| !self.has_turn);
         let damaged = self.dirs.disk.open(&path, Open::Read).ok();
         let is_replaced = || {
@@ -125,6 +126,8 @@ impl Stopped<'_> {
                 .as_ref()
                 .is_some_and(|file| matches!(file.is_at(&path), Ok(false)))
         };
+        // A process that has stopped without a copy couldn't go on, so starting with the same file would be in vain.
+        let may_start = patience < Duration::MAX && (!self.has_turn || has_prepared_copy(self.dirs));
         let mut transport = None;
         let mut reasons = auto_cluster::Reasons::new();
         // Other processes may use the files between our attempts, and `mainstay repair` may well be one of them.
@@ -135,10 +138,7 @@ impl Stopped<'_> {
             {
                 others.cluster_id = repair.cluster_id.0;
                 others.member_id = repair.member_id;
-                others.voters = repair.other_voters();
-                // One or two voters never have a quorum without us, so every later attempt would be given up too.
-                others.may_return = patience < Duration::MAX && others.voters.len() > 1;
-                others.had_leader_at = (!self.has_turn).then(Instant::now);
+                others.are_for_later = may_start && !repair.is_only_voter();
                 transport = Some(self.listen(repair, &inbox)?);
             }
             match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
@@ -160,6 +160,13 @@ impl Stopped<'_> {
                         .text("reason", reason)
                         .emit();
                     return Ok(Outcome::Kept);
+                }
+                Err(Obstacle::Passing(_)) if others.are_for_later => {
+                    log.warn(
+                        "starting with the damaged data file, in order to vote while we get a good copy",
+                    )
+                    .emit();
+                    return Ok(Outcome::NoSourceYet);
                 }
                 Err(Obstacle::Passing(reason)) => {
                     let text = "waiting for a good copy of the data file";
@@ -200,8 +207,7 @@ impl Stopped<'_> {
             snap_dir: self.config.snap_dir(),
             calls_in_flight_max: 1,
         };
-        // The previous process may have prepared a copy for us.
-        if !self.has_turn {
+        if !has_prepared_copy(self.dirs) {
             drop(wal::snapfile::remove_leftovers(
                 &*self.dirs.disk,
                 &options.snap_dir,
@@ -222,6 +228,10 @@ impl Stopped<'_> {
     }
 }
 
+fn has_prepared_copy(dirs: &Directories) -> bool {
+    dirs.disk.open(&prepared_copy(dirs), Open::Read).is_ok()
+}
+
 /// How long to wait after an attempt, if the first one was made at `began`.
 fn pause(began: Instant) -> Duration {
     // Two members that have got in each other's way must not keep doing so.
@@ -229,7 +239,7 @@ fn pause(began: Instant) -> Duration {
     (began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX) + jitter
 }
 
-/// Waits in the background until a running member that knows of damage can stop, and then sends
+/// Prepares a good copy for a running member that knows of damage, waits until the member can stop, and then sends
 /// [`Event::MayRepair`]. Gives up if a snapshot from the leader replaces the data file first. With `must_rest`, it
 /// begins with a pause.
 pub fn wait_for_turn(
@@ -254,7 +264,7 @@ pub fn wait_for_turn(
         if must_rest {
             std::thread::sleep(REST);
         }
-        let mut others = Others::new(&common.dialer, &dirs, backups.as_ref());
+        let mut others = Others::new(&common.dialer, &dirs, backups.as_ref(), Asker::Running(&common));
         others.cluster_id = common.shared.cluster_id;
         others.member_id = common.shared.member_id;
         let mut reasons = auto_cluster::Reasons::new();
@@ -267,7 +277,7 @@ pub fn wait_for_turn(
             outage = Outage::follow(outage, &common).filter(|_| !sends_snapshots);
             let long_outage = outage.filter(|outage| outage.since.elapsed() > STUCK_AFTER);
             let asked = Instant::now();
-            let Err(obstacle) = check_leaving(&common, &mut others, long_outage) else {
+            let Err(obstacle) = check_leaving(&common, &mut others, long_outage, &thread_log) else {
                 return drop(events.send(Event::MayRepair));
             };
             let text = "the repair of the data file has to wait";
@@ -287,6 +297,7 @@ pub fn wait_for_turn(
             }
             std::thread::sleep(cooldown(intercepted));
         }
+        drop(dirs.disk.remove_file(&prepared_copy(&dirs)));
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
         log.error("this member can't repair itself").error(error).emit();
@@ -307,7 +318,7 @@ fn send_rebuilt(
     log: &Log,
 ) -> Result<(), Obstacle> {
     let began = Instant::now();
-    let rebuilt = check_room(common, 1)
+    let rebuilt = check_room(common, u64::from(!has_prepared_copy(sources.dirs)))
         .and_then(|()| Repair::new(sources.dirs, common.config.auto_repair_limit, unix_ms()))
         .and_then(|repair| repair.rebuild_snapshot(sources, &transfer.db));
     let result = rebuilt.map(|copy| {
@@ -367,48 +378,68 @@ impl Outage {
         let nobody_serves = || {
             let mut members = connected_members(shared);
             members.retain(|it| !it.is_learner || it.id.is_replica());
-            let statuses = statuses(&common.dialer, &members, NEEDED_AFTER);
-            statuses.filter(|(_, it)| serves_nothing(it)).count() == members.len()
+            let statuses = statuses(&common.dialer, &members, STATUS_TIMEOUT);
+            statuses.into_values().filter(serves_nothing).count() == members.len()
         };
         is_stalled || (shared.is_sidelined() && nobody_serves())
     }
 }
 
-fn connected_members(shared: &member::Shared) -> Vec<Member> {
+pub fn connected_members(shared: &member::Shared) -> Vec<Member> {
     let mut members = shared.cluster_info().members.clone();
     members.retain(|member| shared.active_since(member.id).is_some());
     members
 }
 
-/// Checks that the member can stop: there is a source and room for its copy, and either the cluster can do without the
-/// member or the `outage` goes on.
-fn check_leaving(common: &Common, others: &mut Others<'_>, outage: Option<Outage>) -> Result<(), Obstacle> {
+/// Checks that the member can stop: a good copy is ready, and either the cluster can do without the member or the `outage`
+/// goes on.
+fn check_leaving(
+    common: &Common,
+    others: &mut Others<'_>,
+    outage: Option<Outage>,
+    log: &Log,
+) -> Result<(), Obstacle> {
     let shared = &common.shared;
     if shared.availability() != Availability::Available {
         return Err(Obstacle::Passing("the cluster isn't available".to_owned()));
     }
-    // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
-    let is_urgent = shared.is_sidelined() || outage.is_some();
-    check_room(common, if is_urgent { 1 } else { 2 })?;
+    let has_copy = has_prepared_copy(others.dirs);
+    if !has_copy {
+        // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
+        let is_urgent = shared.is_sidelined() || outage.is_some();
+        check_room(common, if is_urgent { 1 } else { 2 })?;
+    }
     if shared.journal.is_some() {
+        check_settings()?;
         return check_limit(others.dirs, common.config.auto_repair_limit, unix_ms());
     }
-    // Looking for a source is expensive, so we first make sure that it could lead somewhere.
+    if !has_copy || Instant::now() >= others.refresh_at {
+        prepare_copy(common, others, log)?;
+    }
+    check_settings()?;
     check_quorum(common, outage)?;
-    find_source(common, others)?;
+    // Whatever we replay now, the start doesn't have to.
+    prepare_copy(common, others, log)?;
     // We announce it before we ask again, so that of two members that decide at once, at least one hears of the other.
     let is_leaving = &common.driver.is_leaving_for_repair;
     is_leaving.store(true, Ordering::SeqCst);
-    check_quorum(common, outage).inspect_err(|_| {
-        is_leaving.store(false, Ordering::SeqCst);
-        drop(others.dirs.disk.remove_file(&prepared_copy(others.dirs)));
-    })
+    check_quorum(common, outage).inspect_err(|_| is_leaving.store(false, Ordering::SeqCst))
+}
+
+/// A restart would put changes into effect that the operator may not have finished, and might fail on them.
+fn check_settings() -> Result<(), Obstacle> {
+    match crate::startup::run::has_config_file_changed() {
+        true => Err(Obstacle::Passing(
+            "--config-file has changed, so we leave it to you to restart this member".to_owned(),
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Checks that stopping this member takes nothing away from the cluster's clients.
 fn check_quorum(common: &Common, outage: Option<Outage>) -> Result<(), Obstacle> {
     let shared = &common.shared;
-    let ask = || BTreeMap::from_iter(statuses(&common.dialer, &connected_members(shared), NEEDED_AFTER));
+    let ask = || statuses(&common.dialer, &connected_members(shared), STATUS_TIMEOUT);
     let is_dispensable = || {
         // Our own log may be behind as well.
         let durable = ask().into_values().map(|status| status.durable);
@@ -419,28 +450,30 @@ fn check_quorum(common: &Common, outage: Option<Outage>) -> Result<(), Obstacle>
     if outage.is_some_and(|outage| outage.goes_on(common)) || is_dispensable() {
         return Ok(());
     }
-    let text =
-        "the cluster would lose its quorum, since only voters that are up to date and run Mainstay 2 count";
+    let text = "a good copy is ready, and a restart installs it. But the cluster would lose its quorum meanwhile, \
+                counting only the voters that run Mainstay 2 and are up to date";
     Err(Obstacle::Passing(text.to_owned()))
 }
 
-/// Checks that another member offers a copy, or else prepares one from the WAL or the backups.
-fn find_source(common: &Common, others: &mut Others<'_>) -> Result<(), Obstacle> {
-    let shared = &common.shared;
+/// Gets a good copy, or brings the one that we have up to date. A file that can be read again needs none.
+fn prepare_copy(common: &Common, others: &mut Others<'_>, log: &Log) -> Result<(), Obstacle> {
+    let began = Instant::now();
     let rows = common.views.load().db.clone();
     let repair = Repair::new(others.dirs, common.config.auto_repair_limit, unix_ms())?;
-    let is_serving = !shared.is_sidelined();
-    let offers = repair.ask_members(others, is_serving, |id| shared.active_since(id).is_some());
-    if offers.iter().any(Result::is_ok) {
-        return Ok(());
-    }
-    let obstacles = offers.into_iter().filter_map(Result::err);
-    let prepared = repair.prepare_own_copy(others, &rows, is_serving, obstacles);
+    let prepared = repair.prepare_copy(others, &rows, !common.shared.is_sidelined());
     drop(rows);
+    // Each refresh reads both files, which shouldn't take more than a tenth of the time.
+    others.refresh_at = Instant::now() + REFRESH_EVERY.max(began.elapsed() * 10);
     match prepared {
-        Ok(()) => others.forget_trials(),
-        Err(_) if reads_again(common, &mut others.recheck) => {}
-        Err(obstacle) => return Err(obstacle),
+        Ok(Some(source)) => {
+            others.forget_trials();
+            log.warn("prepared a good copy of the data file")
+                .text("source", &source)
+                .span("took", began.elapsed())
+                .emit();
+        }
+        Err(obstacle) if !reads_again(common, &mut others.recheck) => return Err(obstacle),
+        Ok(None) | Err(_) => {}
     }
     Ok(())
 }
@@ -463,6 +496,13 @@ fn reads_again(common: &Common, scrub: &mut bbolt::Scrub) -> bool {
     }
 }
 
+/// The state of the member that needs a copy.
+#[derive(Clone, Copy)]
+enum Asker<'a> {
+    Running(&'a Common),
+    Stopped(&'a Inbox),
+}
+
 /// The other members and the backups.
 struct Others<'a> {
     dialer: &'a Dialer,
@@ -471,16 +511,13 @@ struct Others<'a> {
     /// Our own IDs. A stopped member only learns them from its WAL, but does so before it asks anybody.
     cluster_id: u64,
     member_id: MemberId,
-    /// `None` while the member is running, and only asks.
-    inbox: Option<(&'a Inbox, Receiver<Arrival>)>,
+    asker: Asker<'a>,
     /// When we stop waiting for sources that hang, because the cluster may be waiting for us.
     answers_by: Option<Instant>,
-    /// Whether the member goes back to its damaged file rather than keep the cluster waiting for its vote.
-    may_return: bool,
-    /// When the cluster was last able to do without us. `None` if it has had to stop for this repair from the outset.
-    had_leader_at: Option<Instant>,
-    /// The other voters, as far as a stopped member knows them.
-    voters: Vec<Member>,
+    /// Whether we leave the other members and the backups until we are running, because the cluster may need our vote.
+    are_for_later: bool,
+    /// When the prepared copy is next brought up to date.
+    refresh_at: Instant,
     /// When the running member may download the backups again, and what to say until then.
     trial: Option<(Instant, Obstacle)>,
     trial_pause: Duration,
@@ -489,18 +526,22 @@ struct Others<'a> {
 }
 
 impl<'a> Others<'a> {
-    fn new(dialer: &'a Dialer, dirs: &'a Directories, backups: Option<&'a backup::Settings>) -> Others<'a> {
+    fn new(
+        dialer: &'a Dialer,
+        dirs: &'a Directories,
+        backups: Option<&'a backup::Settings>,
+        asker: Asker<'a>,
+    ) -> Others<'a> {
         Others {
             dialer,
             dirs,
             backups,
             cluster_id: 0,
             member_id: MemberId::NONE,
-            inbox: None,
+            asker,
             answers_by: None,
-            may_return: false,
-            had_leader_at: None,
-            voters: Vec::new(),
+            are_for_later: false,
+            refresh_at: Instant::now(),
             trial: None,
             trial_pause: PAUSE_MIN,
             recheck: bbolt::Scrub::default(),
@@ -510,6 +551,29 @@ impl<'a> Others<'a> {
     /// Ends the pause between two downloads of the backups, once a good copy has come of them.
     fn forget_trials(&mut self) {
         (self.trial, self.trial_pause) = (None, PAUSE_MIN);
+    }
+
+    fn check_turn(&self) -> Result<(), Obstacle> {
+        match self.are_for_later {
+            true => Err(Obstacle::Passing(
+                "the cluster may need our vote first".to_owned(),
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Says what a stopped member is doing.
+    fn explain(&self, reason: &str) {
+        if let Asker::Stopped(inbox) = self.asker {
+            *lock(&inbox.reason) = reason.to_owned();
+        }
+    }
+
+    /// Keeps systemd from giving up on the start of a stopped member.
+    fn report_progress(&self) {
+        if let Asker::Stopped(_) = self.asker {
+            logging::notify_systemd_status("repairing the data file", Some(START_EXTENSION));
+        }
     }
 
     fn time_left(&self) -> Duration {
@@ -555,47 +619,58 @@ impl<'a> Others<'a> {
     }
 }
 
-/// Asks all `members` at once for their status, and yields the answers that arrive within `timeout`.
-fn statuses(
-    dialer: &Dialer,
-    members: &[Member],
-    timeout: Duration,
-) -> impl Iterator<Item = (MemberId, Status)> + use<> {
+/// Asks all `members` at once for their status, and returns the answers that arrive within `timeout`.
+fn statuses(dialer: &Dialer, members: &[Member], timeout: Duration) -> BTreeMap<MemberId, Status> {
     let deadline = Instant::now() + timeout;
     let (sender, answers) = channel();
-    for member in members {
-        let (sender, dialer, member) = (sender.clone(), dialer.clone(), member.clone());
+    // A member's URLs may include former ones, at which nothing answers.
+    for (id, url) in members
+        .iter()
+        .flat_map(|it| it.peer_urls.iter().map(|url| (it.id, url.clone())))
+    {
+        let (sender, dialer) = (sender.clone(), dialer.clone());
         let ask = move || {
-            let send = |url: &String| bootstrap::send(&dialer, url, Call::get(REPAIR_PATH, timeout)).ok();
-            let response = member.peer_urls.iter().find_map(send)?;
-            let status = serde_json::from_slice(&response.body).ok()?;
-            sender.send((member.id, status)).ok()
+            let response = bootstrap::send(&dialer, &url, Call::get(REPAIR_PATH, timeout)).ok()?;
+            let status = serde_json::from_slice::<Status>(&response.body).ok()?;
+            // Such a URL may also belong to another member by now.
+            (status.member_id == id).then(|| sender.send(status))
         };
         drop(std::thread::Builder::new().spawn(ask));
     }
-    let time_left = move || deadline.saturating_duration_since(Instant::now());
-    std::iter::from_fn(move || answers.recv_timeout(time_left()).ok())
+    drop(sender);
+    let mut statuses = BTreeMap::new();
+    while statuses.len() < members.len()
+        && let Ok(status) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+    {
+        statuses.insert(status.member_id, status);
+    }
+    statuses
 }
 
-/// Whether any of the `voters` has a leader, or `None` if none of them says.
-fn has_leader(dialer: &Dialer, voters: &[Member]) -> Option<bool> {
-    let mut answers = statuses(dialer, voters, NEEDED_AFTER).map(|(_, status)| status.has_leader);
-    answers.next().map(|first| first || answers.any(|it| it))
+/// The status of `member`, unless it doesn't answer or doesn't run Mainstay 2.
+pub fn status_of(dialer: &Dialer, member: &Member) -> Option<Status> {
+    statuses(dialer, std::slice::from_ref(member), STATUS_TIMEOUT).remove(&member.id)
 }
 
 impl Sources for Others<'_> {
     fn responsive(&mut self, members: &[Member]) -> BTreeSet<MemberId> {
-        statuses(self.dialer, members, ASK_EVERY)
-            .map(|(id, _)| id)
+        let members = if self.are_for_later { &[] } else { members };
+        statuses(self.dialer, members, PROMPT_ANSWER)
+            .into_keys()
             .collect()
     }
 
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
-        let offer = self.call(member, Some(index))?;
-        if statuses(self.dialer, std::slice::from_ref(member), NEEDED_AFTER)
-            .next()
-            .is_none()
+        self.check_turn()?;
+        // A voter that hangs would keep us waiting. A replica may be fine, since it only has to connect to the leader.
+        if let Asker::Running(common) = self.asker
+            && !member.is_learner
+            && common.shared.active_since(member.id).is_none()
         {
+            return Err(Obstacle::Passing("it isn't connected".to_owned()));
+        }
+        let offer = self.call(member, Some(index))?;
+        if status_of(self.dialer, member).is_none() {
             let text = "it may run Mainstay 1.2, which compares only keys";
             return Err(Obstacle::Passing(text.to_owned()));
         }
@@ -603,45 +678,41 @@ impl Sources for Others<'_> {
     }
 
     fn fetch(&mut self, member: &Member) -> Result<PathBuf, Obstacle> {
-        self.call(member, None)?;
-        let (inbox, arrivals) = self.inbox.as_ref().expect("only a stopped member fetches");
-        *lock(&inbox.reason) = "it is copying the data of another member".to_owned();
-        // Once the transfer has begun, we wait without a time limit, because the transport ends a transfer that stalls.
-        let mut is_receiving = false;
-        let began = Instant::now();
-        loop {
-            match has_leader(self.dialer, &self.voters) {
-                Some(true) => self.had_leader_at = Some(Instant::now()),
-                // A small copy gets its chance, however long the source has taken to offer it.
-                Some(false)
-                    if self.may_return
-                        && self
-                            .had_leader_at
-                            .is_some_and(|at| at.max(began).elapsed() > NEEDED_AFTER) =>
-                {
-                    self.answers_by = Some(Instant::now());
-                    return Err(Obstacle::Passing("the cluster needs our vote first".to_owned()));
+        let receiver = match self.asker {
+            Asker::Running(common) => &common.driver.copy_receiver,
+            Asker::Stopped(inbox) => &inbox.receiver,
+        };
+        let (sender, arrivals) = channel();
+        *lock(&receiver.awaited) = Some((member.id, sender));
+        let copy = self.call(member, None).and_then(|_| {
+            self.explain("it is copying the data of another member");
+            let failed = |text: &str| Err(Obstacle::Passing(text.to_owned()));
+            // Once the transfer has begun, we wait without a time limit, because the transport ends a transfer that stalls.
+            let mut is_receiving = false;
+            loop {
+                self.report_progress();
+                match arrivals.recv_timeout(ANSWER_TIMEOUT) {
+                    Ok(Arrival::Began) => is_receiving = true,
+                    Ok(Arrival::File(path)) => return Ok(path),
+                    Ok(Arrival::Ended) if is_receiving => {
+                        return failed("its copy was cut off, or this disk has no room for it");
+                    }
+                    Err(_) if !is_receiving => return failed("its copy hasn't arrived"),
+                    Ok(Arrival::Ended) | Err(_) => {}
                 }
-                _ => {}
             }
-            logging::notify_systemd_status("repairing the data file", Some(START_EXTENSION));
-            match arrivals.recv_timeout(ASK_EVERY) {
-                Ok(Arrival::Began(from)) => is_receiving |= from == member.id,
-                Ok(Arrival::File(from, path)) if from == member.id => return Ok(path),
-                Ok(Arrival::File(_, path)) => drop(self.dirs.disk.remove_file(&path)),
-                Ok(Arrival::Failed(from)) if from == member.id && is_receiving => {
-                    let text = "its copy was cut off, or this disk has no room for it";
-                    return Err(Obstacle::Passing(text.to_owned()));
-                }
-                Err(_) if !is_receiving && began.elapsed() > ANSWER_TIMEOUT => {
-                    return Err(Obstacle::Passing("its copy hasn't arrived".to_owned()));
-                }
-                Ok(Arrival::Failed(_)) | Err(_) => {}
+        });
+        *lock(&receiver.awaited) = None;
+        for late in arrivals.try_iter() {
+            if let Arrival::File(path) = late {
+                drop(self.dirs.disk.remove_file(&path));
             }
         }
+        copy
     }
 
     fn newest_backup(&mut self, last: LogIndex) -> Result<Option<LogIndex>, Obstacle> {
+        self.check_turn()?;
         let Some(backups) = self.backups else {
             return Ok(None);
         };
@@ -657,26 +728,13 @@ impl Sources for Others<'_> {
         }
         let lasting = |text: &str| Obstacle::Lasting(text.to_owned());
         let backups = self.backups.ok_or_else(|| lasting("there are none"))?;
-        // A restore can't be given up when the cluster needs our vote, so we do it once we are running again.
-        if self.may_return {
-            let text =
-                "the cluster may need our vote first, so they are left for later, or for 'mainstay repair'";
-            return Err(Obstacle::Passing(text.to_owned()));
-        }
         let identities = (backups.identities()).map_err(|_| lasting("this member can't decrypt them"))?;
-        if let Some((inbox, _)) = &self.inbox {
-            *lock(&inbox.reason) = "it is restoring a backup".to_owned();
-        }
-        let is_stopped = self.inbox.is_some();
-        let progress = |_, _, _| {
-            if is_stopped {
-                logging::notify_systemd_status("repairing the data file", Some(START_EXTENSION));
-            }
-        };
+        self.explain("it is restoring a backup");
+        let progress = |_, _, _| self.report_progress();
         let path = self.dirs.data_file().with_extension("tmp.repair");
         let archive = backups.location.archive(self.cluster_id);
         let saved = restore_backup(&archive, last, &identities, &backups.work_dir, &progress, &path);
-        if !is_stopped {
+        if let Asker::Running(_) = self.asker {
             let again = Obstacle::Passing("they will be tried again later".to_owned());
             self.trial = Some((
                 Instant::now() + self.trial_pause,
@@ -688,17 +746,56 @@ impl Sources for Others<'_> {
     }
 }
 
-/// What the transport reports about a copy, with its sender.
+/// What the transport reports about a snapshot from the member that we have asked.
 enum Arrival {
-    Began(MemberId),
-    File(MemberId, PathBuf),
-    Failed(MemberId),
+    Began,
+    File(PathBuf),
+    Ended,
 }
 
-/// Answers on all ports during a repair.
+/// Hands a copy from the transport to the thread that has asked for it.
+#[derive(Default)]
+pub struct CopyReceiver {
+    awaited: Mutex<Option<(MemberId, Sender<Arrival>)>>,
+}
+
+impl CopyReceiver {
+    pub fn is_waiting(&self) -> bool {
+        lock(&self.awaited).is_some()
+    }
+
+    /// Takes over the file that has been `received`, or removes it if nobody is waiting for it.
+    pub fn accept(&self, disk: &dyn Disk, received: PathBuf, from: MemberId) -> Result<(), String> {
+        if self.pass_on(from, Arrival::File(received.clone())) {
+            return Ok(());
+        }
+        drop(disk.remove_file(&received));
+        Err("this member hasn't asked for a copy".to_owned())
+    }
+
+    /// Reports that the transfer of a snapshot has begun or ended.
+    pub fn note_transfer(&self, from: MemberId, is_receiving: bool) {
+        self.pass_on(
+            from,
+            if is_receiving {
+                Arrival::Began
+            } else {
+                Arrival::Ended
+            },
+        );
+    }
+
+    fn pass_on(&self, from: MemberId, arrival: Arrival) -> bool {
+        let awaited = lock(&self.awaited);
+        (awaited.as_ref()).is_some_and(|(source, sender)| *source == from && sender.send(arrival).is_ok())
+    }
+}
+
+/// Answers on all ports while the member is stopped for its repair.
 struct Inbox {
     reason: Mutex<String>,
-    events: Sender<Arrival>,
+    receiver: CopyReceiver,
+    disk: Arc<dyn Disk>,
 }
 
 impl Waiter for Inbox {
@@ -726,15 +823,12 @@ impl RaftHandler for Inbox {
     }
 
     fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String> {
-        let sent = self.events.send(Arrival::File(message.from, received));
-        sent.map_err(|error| error.to_string())
+        self.receiver.accept(&*self.disk, received, message.from)
     }
 
     fn count(&self, count: Count) {
-        match count {
-            Count::SnapshotReceiving(from, true) => drop(self.events.send(Arrival::Began(from))),
-            Count::SnapshotReceiveFailed(Some(from)) => drop(self.events.send(Arrival::Failed(from))),
-            _ => {}
+        if let Count::SnapshotReceiving(from, is_receiving) = count {
+            self.receiver.note_transfer(from, is_receiving);
         }
     }
 

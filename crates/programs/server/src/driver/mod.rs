@@ -91,6 +91,7 @@ pub struct Driver {
     pub replica_downloads: crate::background::replica_downloads::ReplicaDownloads,
     /// Whether the member is about to stop in order to repair its data file.
     pub is_leaving_for_repair: std::sync::atomic::AtomicBool,
+    pub copy_receiver: crate::background::repair::CopyReceiver,
     /// The two ends of a channel without a buffer. See [`Driver::intercept_damaged_snapshot`].
     damaged_snapshots: SyncSender<Box<SnapshotTransfer>>,
     intercepted_snapshots: Mutex<Receiver<Box<SnapshotTransfer>>>,
@@ -179,6 +180,7 @@ impl Driver {
             peer_kinds: options.peer_kinds.clone(),
             replica_downloads: Default::default(),
             is_leaving_for_repair: Default::default(),
+            copy_receiver: Default::default(),
             damaged_snapshots,
             intercepted_snapshots: Mutex::new(intercepted_snapshots),
             options,

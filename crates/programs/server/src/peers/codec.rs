@@ -23,6 +23,8 @@ pub const AUTO_CLUSTER_BYTES_MAX: usize = 256 << 10;
 
 /// The path at which a member asks for help with its damaged data file.
 pub const REPAIR_PATH: &str = "/mainstay/repair";
+/// The term of a snapshot message that carries the copy for a repair. No leader has this term.
+pub const COPY_TERM: types::Term = types::Term(1);
 
 /// The path of a request to the leader.
 pub fn leader_request_path(request: LeaderRequest) -> String {

@@ -81,9 +81,9 @@ fn damaged_data_file(member: &Member) -> Option<Finding> {
             "on its machine. Its log says what the repair is waiting for",
         )
         .advise(
-            "If the log says that the cluster would lose its quorum although all members are running, restart it to repair \
-             it at once. Writes may pause meanwhile. Without a good copy, don't restart it, because it may not serve \
-             again. See docs/runbooks/corruption.md.",
+            "If the log says that a good copy is ready, and the member keeps waiting although all members are running, \
+             restart it to repair it at once. Writes may pause meanwhile. Without a good copy, don't restart it, because \
+             it may not serve again. See docs/runbooks/corruption.md.",
         );
     Some(finding)
 }

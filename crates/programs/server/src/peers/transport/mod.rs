@@ -203,6 +203,11 @@ impl RaftHandler for Peers {
         let PeerOptions {
             disk, config, views, ..
         } = &self.options;
+        if message.term == crate::peers::codec::COPY_TERM
+            && let Some(driver) = self.driver.upgrade()
+        {
+            return driver.copy_receiver.accept(&**disk, received, message.from);
+        }
         let accepted = member::peer::accept_snapshot(disk, &received, &message, config, views);
         if let Err(member::Error::ForeignSnapshot) = accepted {
             let from = message.from;
@@ -267,6 +272,11 @@ impl RaftHandler for Peers {
                 false => drop(active.remove(&id)),
             }
             self.options.shared.set_active(active.clone());
+        }
+        if let Count::SnapshotReceiving(from, is_receiving) = count
+            && let Some(driver) = self.driver.upgrade()
+        {
+            driver.copy_receiver.note_transfer(from, is_receiving);
         }
         self.options.metrics.network.count(count);
     }

@@ -1,7 +1,7 @@
 //! Answers a member that is repairing its data file (see `recovery::repair`).
 //!
 //! Anybody who can reach the peer port may ask, so the response never contains data. We send the copy as an ordinary
-//! snapshot to the URLs that the member list has for that member, and only while it isn't running.
+//! snapshot to the URLs that the member list has for that member, and only if it is stopped or waiting for a copy.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -12,6 +12,8 @@ use recovery::repair::{Obstacle, Request, Status, Witness, offer};
 use serde_json::json;
 use types::{LogIndex, MemberId, Term};
 
+use crate::background::repair::{connected_members, status_of};
+use crate::peers::codec::COPY_TERM;
 use crate::requests::front_thread::Common;
 
 /// How long we keep the other member waiting, in the hope of a better answer.
@@ -19,8 +21,6 @@ const PATIENCE: Duration = Duration::from_secs(2);
 const POLL_EVERY: Duration = Duration::from_millis(20);
 /// How long a comparison with the other voters shows that we aren't the odd one out.
 const COMPARISON_LASTS: Duration = Duration::from_secs(60);
-/// No leader has this term, so a member that has started in the meantime ignores our copy.
-const COPY_TERM: Term = Term(1);
 
 /// What we have done for the other member.
 enum Answer {
@@ -70,10 +70,13 @@ fn status(common: &Common) -> Status {
     let shared = &common.shared;
     let is_leaving = common.driver.is_leaving_for_repair.load(Ordering::SeqCst);
     Status {
+        member_id: shared.member_id,
         has_leader: shared.raft_status.leader() != MemberId::NONE,
         durable: shared.durable(),
         accepts_entries: !is_leaving && !shared.raft_status.a_disk_is_full(),
         serves: shared.distrusts_data().is_none(),
+        connected: connected_members(shared).iter().map(|member| member.id).collect(),
+        awaits_copy: common.driver.copy_receiver.is_waiting(),
     }
 }
 
@@ -141,10 +144,12 @@ fn answer(common: &Common, request: &Request, is_compared: bool) -> Result<Answe
 }
 
 fn send_copy(common: &Common, request: &Request, db: bbolt::Snapshot) -> Result<Answer, Obstacle> {
-    if common.shared.active_since(request.member_id).is_some() {
-        return Err(Obstacle::Passing(
-            "it is still connected to this member".to_owned(),
-        ));
+    let connected = connected_members(&common.shared);
+    if let Some(member) = connected.iter().find(|it| it.id == request.member_id)
+        && !status_of(&common.dialer, member).is_some_and(|status| status.awaits_copy)
+    {
+        let text = "it can't tell that this member is waiting for a copy";
+        return Err(Obstacle::Passing(text.to_owned()));
     }
     let (index, term) = mvcc::schema::consistent_index(&db).map_err(recovery::Error::from)?;
     let from = common.shared.member_id;

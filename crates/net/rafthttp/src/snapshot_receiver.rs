@@ -31,6 +31,9 @@ use crate::shared::Shared;
 const UNKNOWN_SENDERS_MAX: usize = 4;
 /// How many received chunks may be queued for the thread that writes them to disk.
 const CHUNKS_MAX: usize = 16;
+/// We sync the file after this many bytes. One large sync at the end would hold up those of the WAL, which a member still
+/// needs while it receives the copy for a repair.
+const UNSYNCED_BYTES_MAX: u64 = 8 << 20;
 
 /// A message to the thread that writes the file.
 enum ToFile {
@@ -265,12 +268,16 @@ fn write_file(
 fn write_chunks(shared: &Shared, path: &Path, chunks: &mut Receiver<ToFile>) -> io::Result<u64> {
     let started = Instant::now();
     let file = shared.disk.open(path, Open::CreateNew)?;
-    let mut offset = 0;
+    let (mut offset, mut synced) = (0, 0);
     loop {
         match chunks.blocking_recv() {
             Some(ToFile::Chunk(chunk)) => {
                 file.write_at(&chunk, offset)?;
                 offset += chunk.len() as u64;
+                if offset - synced >= UNSYNCED_BYTES_MAX {
+                    file.sync_data()?;
+                    synced = offset;
+                }
             }
             Some(ToFile::End) => break,
             None => return Err(io::Error::other("unexpected EOF")),

@@ -453,10 +453,9 @@ fn log_line(cluster: &mut Cluster, at: usize, text: &str) -> String {
         .to_owned()
 }
 
-#[test]
-fn a_member_votes_while_it_copies_another_and_keeps_the_copy_for_its_next_start() {
-    let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-running-copy", 3, true);
+/// Lets m2 prepare a copy from m0 while m1 is down, and then kills both. Only those two have the key "meanwhile".
+fn stop_with_prepared_copy<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> {
+    let mut cluster = start(harness, name, 3, true);
     [2, 1].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
     damage(&cluster, 2);
     cluster.spawn(2, &[]);
@@ -464,8 +463,25 @@ fn a_member_votes_while_it_copies_another_and_keeps_the_copy_for_its_next_start(
     wait_for_log(&mut cluster, 2, "a good copy is ready");
     cluster.ctl_until_success(0, &["put", "meanwhile", ""]);
     assert_eq!(kept_files(&cluster, 2), 0);
-    // The source is gone by the time of the repair.
     [2, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Kill));
+    cluster
+}
+
+#[test]
+fn a_prepared_copy_outlasts_a_start_without_repairs_and_serves_a_forced_cluster() {
+    let harness = Harness::find();
+    let mut cluster = stop_with_prepared_copy(&harness, "damage-last-copy");
+    cluster.spawn(2, &["--auto-repair-limit=0"]);
+    wait_for_metric(&cluster, 2, "mainstay_sidelined 1");
+    cluster.stop(2, Stop::Kill);
+    cluster.spawn(2, &["--force-new-cluster"]);
+    assert_serves_the_value(&cluster, 2);
+}
+
+#[test]
+fn a_member_votes_while_it_copies_another_and_keeps_the_copy_for_its_next_start() {
+    let harness = Harness::find();
+    let mut cluster = stop_with_prepared_copy(&harness, "damage-running-copy");
     (1..3).for_each(|at| cluster.spawn(at, &[]));
     assert!(log_line(&mut cluster, 2, "repaired the data file").contains("it had prepared"));
     assert_serves_the_value(&cluster, 2);
@@ -1350,6 +1366,9 @@ fn a_member_that_needs_a_damaged_page_for_an_entry_goes_on_voting() {
             },
         );
     }
+    wait_for_log(&mut cluster, 0, "a good copy is ready");
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &["--auto-repair-limit=1"]);
     assert!(
         cluster
             .ctl_until_success(0, &["get", "outcome"])

@@ -103,6 +103,8 @@ pub struct Status {
     pub serves: bool,
     /// The members to which it is connected.
     pub connected: Vec<MemberId>,
+    /// The size of its data file in bytes, if that may be copied for a repair.
+    pub copy_bytes: Option<u64>,
     /// Whether it has asked for a copy of a data file, and is waiting for that.
     pub awaits_copy: bool,
 }
@@ -284,9 +286,15 @@ pub fn can_spare(
     fit.values().any(could_lead) || !voters.contains(&own) || voters.len() == 1
 }
 
-/// Where [`Repair::prepare_copy`] leaves its result. A start either installs that file or removes it, and etcd removes it too.
+/// Where [`Repair::prepare_copy`] leaves its result. That may become the last good copy, so it is kept until the data file is
+/// sound again, or until it has proved useless.
 pub fn prepared_copy(dirs: &Directories) -> PathBuf {
-    dirs.data_file().with_extension("tmp.prepared")
+    dirs.data_file().with_extension("prepared")
+}
+
+/// Whether there is a file at [`prepared_copy`].
+pub fn has_prepared_copy(dirs: &Directories) -> bool {
+    dirs.exists(&prepared_copy(dirs)).unwrap_or(false)
 }
 
 /// The answer of a healthy member, whose data file is `rows`, to one that has committed the entries up to `index`.
@@ -395,9 +403,9 @@ pub(crate) fn install(
     dirs.replace_data_file(&base, reason, unix_ms)
 }
 
-/// Removes a copy after a trial, unless it is a received snapshot, which was there before.
+/// Removes a copy after a trial, unless it is a received snapshot or a prepared copy, which were there before.
 pub(crate) fn discard(dirs: &Directories, copy: &Path) {
-    if !copy.to_string_lossy().ends_with(".snap.db") {
+    if !copy.to_string_lossy().ends_with(".snap.db") && copy != prepared_copy(dirs) {
         drop(dirs.disk.remove_file(copy));
     }
 }
@@ -490,7 +498,7 @@ impl<'a> Repair<'a> {
 
     /// Rebuilds the data file `rows` of a running member from its prepared copy, its WAL or the backups, to be sent as a snapshot.
     /// The result ends with the same entry as `rows`, which must be no newer than this `Repair`. It is checked like the
-    /// copy for a repair, and its file has no name, so the space is free again once the result is dropped.
+    /// copy for a repair. A new file has no name, so its space is free again once the result is dropped.
     pub fn rebuild_snapshot(
         mut self,
         sources: &mut dyn Sources,
@@ -508,7 +516,7 @@ impl<'a> Repair<'a> {
                 .or_else(|in_wal| self.restore_as_last_resort(sources, vec![in_wal]))?,
         };
         let opened = self.dirs.open_read_only(&path);
-        self.remove(&path);
+        discard(self.dirs, &path);
         let copy = opened.map_err(Error::from)?.snapshot();
         match replay::applied_in(&copy) == Some(end.0) {
             true => Ok(copy),
@@ -577,15 +585,22 @@ impl<'a> Repair<'a> {
     }
 
     fn first_good_copy(&mut self, sources: &mut dyn Sources) -> Result<GoodCopy, Obstacle> {
-        if self.operator.is_none()
-            && let Ok(path) = self.adopt(&prepared_copy(self.dirs), Checksums::Optional)
-        {
-            return Ok(GoodCopy::new("the copy that it had prepared", &path));
+        let mut obstacles = Vec::new();
+        if has_prepared_copy(self.dirs) {
+            let source = "the copy that it had prepared";
+            match self.adopt(&prepared_copy(self.dirs), Checksums::Optional) {
+                Ok(path) => return Ok(GoodCopy::new(source, &path)),
+                // The disk may be full, or the copy on its way as a snapshot. Neither is a reason to make another.
+                Err(obstacle) if obstacle.is_passing() && self.live.is_some() => {
+                    return Err(obstacle.of(source));
+                }
+                Err(obstacle) => obstacles.push(obstacle.of(source)),
+            }
         }
-        let mut obstacles = match self.replay_everything() {
+        match self.replay_everything() {
             Ok(path) => return Ok(GoodCopy::new("its own WAL", &path)),
-            Err(obstacle) => vec![obstacle],
-        };
+            Err(obstacle) => obstacles.push(obstacle),
+        }
         // A running member installs its snapshots in another way.
         if self.live.is_none()
             && let Some(path) = self.dirs.received_base()?
@@ -744,7 +759,7 @@ impl<'a> Repair<'a> {
         Ok(fits && witness(&self.dirs.disk, &self.dirs.wal_dir(), self.committed, commit)?.is_none())
     }
 
-    /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is removed.
+    /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is given up.
     fn prepare(&self, copy: &Path, checksums: Checksums) -> Result<(), Obstacle> {
         let has_checksums =
             matches!(local::open(self.dirs, copy), Ok(Some(db)) if db.snapshot().has_checksums());
@@ -769,7 +784,7 @@ impl<'a> Repair<'a> {
         Some(db.snapshot())
     }
 
-    /// Replays the WAL onto a copy that ends with the entry `end`. A copy that fails is removed.
+    /// Replays the WAL onto a copy that ends with the entry `end`. A copy that fails is given up.
     fn catch_up(&self, copy: &Path, end: LogIndex) -> Result<(), Obstacle> {
         let damaged = self.rows_to_match();
         let learners_max = self
@@ -782,13 +797,14 @@ impl<'a> Repair<'a> {
             )),
             Err(error) => Err(error.into()),
         };
-        result.inspect_err(|_| self.remove(copy))
+        result.inspect_err(|obstacle| self.give_up(copy, obstacle))
     }
 
-    /// Verifies a copy, makes it one that the WAL continues, and returns its new path. A copy that fails is removed.
+    /// Verifies a copy, makes it one that the WAL continues, and returns its new path. A copy that fails is given up.
     fn adopt(&self, copy: &Path, checksums: Checksums) -> Result<PathBuf, Obstacle> {
         self.prepare(copy, checksums)?;
-        self.join_to_wal(copy).inspect_err(|_| self.remove(copy))
+        self.join_to_wal(copy)
+            .inspect_err(|obstacle| self.give_up(copy, obstacle))
     }
 
     fn join_to_wal(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
@@ -798,16 +814,28 @@ impl<'a> Repair<'a> {
         }
         let (index, _) = end;
         if index <= self.commit_index() {
-            return Err(Obstacle::passing("our WAL doesn't continue its copy"));
+            return Err(Obstacle::lasting("our WAL doesn't continue its copy"));
         }
         // The WAL of a running member is in use, and will probably have caught up by the time that it stops.
         if self.live.is_some() {
             return Ok(copy.to_owned());
         }
+        if self.operator.is_some() {
+            return Err(Obstacle::passing(
+                "it is ahead of the WAL, so start the member to install it",
+            ));
+        }
         let opened = Wal::open(&self.dirs.disk, &self.dirs.wal_dir(), &self.log.snapshot);
         let (wal, recovered) = opened.map_err(Error::from)?;
         receive(self.dirs, copy, wal, recovered.hard_state)?;
         Ok(snapfile::db_path(&disk::parent(copy), index))
+    }
+
+    /// Removes a copy that has failed, unless it is the prepared one and may work another time.
+    fn give_up(&self, copy: &Path, obstacle: &Obstacle) {
+        if !obstacle.is_passing() || copy != prepared_copy(self.dirs) {
+            self.remove(copy);
+        }
     }
 
     /// Removes a copy that we don't need, if it exists.
@@ -916,6 +944,7 @@ mod tests {
             accepts_entries: true,
             serves: true,
             connected: (1..=5).filter(|other| *other != id).map(MemberId).collect(),
+            copy_bytes: None,
             awaits_copy: false,
         };
         (id, status)

@@ -23,8 +23,8 @@ use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
 use recovery::repair::{
-    Obstacle, Repair, Request, Sources, Status, Witness, can_spare, check_limit, find_damage, is_intact,
-    newest_backup, prepared_copy, restore_backup,
+    Obstacle, Repair, Request, Sources, Status, Witness, can_spare, check_limit, find_damage,
+    has_prepared_copy, is_intact, newest_backup, prepared_copy, restore_backup,
 };
 use state_machine::Member;
 use types::{LogIndex, MemberId};
@@ -72,8 +72,9 @@ pub fn recorded_damage(dirs: &Directories) -> Option<String> {
     find_damage(dirs)
 }
 
-/// If this fails, the next start merely checks the data file once more.
+/// Cleans up once the data file is sound. If this fails, the next start merely checks that file once more.
 pub fn forget_damage(dirs: &Directories) {
+    drop(dirs.disk.remove_file(&prepared_copy(dirs)));
     let is_damage = |doubt: &Doubt| *doubt == Doubt::DamagedPage;
     drop(doubts::remove(&*dirs.disk, &dirs.data, is_damage));
 }
@@ -141,6 +142,11 @@ impl Stopped<'_> {
                 others.are_for_later = may_start && !repair.is_only_voter();
                 transport = Some(self.listen(repair, &inbox)?);
             }
+            // Even a replay of our own WAL would keep the cluster waiting.
+            let attempt = attempt.and_then(|repair| match has_prepared_copy(self.dirs) {
+                true => Ok(repair),
+                false => others.check_turn().map(|()| repair),
+            });
             match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
                 Ok(repaired) => {
                     log.warn("repaired the data file; check this machine's disk")
@@ -207,12 +213,10 @@ impl Stopped<'_> {
             snap_dir: self.config.snap_dir(),
             calls_in_flight_max: 1,
         };
-        if !has_prepared_copy(self.dirs) {
-            drop(wal::snapfile::remove_leftovers(
-                &*self.dirs.disk,
-                &options.snap_dir,
-            ));
-        }
+        drop(wal::snapfile::remove_leftovers(
+            &*self.dirs.disk,
+            &options.snap_dir,
+        ));
         let transport = Transport::start(options, inbox.clone())?;
         for listener in self
             .listeners
@@ -226,10 +230,6 @@ impl Stopped<'_> {
         }
         Ok(transport)
     }
-}
-
-fn has_prepared_copy(dirs: &Directories) -> bool {
-    dirs.disk.open(&prepared_copy(dirs), Open::Read).is_ok()
 }
 
 /// How long to wait after an attempt, if the first one was made at `began`.
@@ -318,7 +318,7 @@ fn send_rebuilt(
     log: &Log,
 ) -> Result<(), Obstacle> {
     let began = Instant::now();
-    let rebuilt = check_room(common, u64::from(!has_prepared_copy(sources.dirs)))
+    let rebuilt = check_room(common, u64::from(!has_prepared_copy(sources.dirs)), 0)
         .and_then(|()| Repair::new(sources.dirs, common.config.auto_repair_limit, unix_ms()))
         .and_then(|repair| repair.rebuild_snapshot(sources, &transfer.db));
     let result = rebuilt.map(|copy| {
@@ -335,12 +335,18 @@ fn send_rebuilt(
     result
 }
 
-/// Checks that the disk has room for this many more `files` of the data file's size.
-fn check_room(common: &Common, files: u64) -> Result<(), Obstacle> {
+/// The size in bytes of the largest data file that a connected member could send us, or `None` if none could.
+fn largest_source(common: &Common) -> Option<u64> {
+    let statuses = statuses(&common.dialer, &connected_members(&common.shared), STATUS_TIMEOUT);
+    statuses.values().filter_map(|status| status.copy_bytes).max()
+}
+
+/// Checks that the disk has room for this many more `files` of the data file's size, or of `bytes_min` if that is larger.
+fn check_room(common: &Common, files: u64, bytes_min: u64) -> Result<(), Obstacle> {
     let mut disks = doctor_host::of_directories(&common.config.data_dir, None)
         .file_systems
         .into_iter();
-    match disks.any(|disk| disk.free_bytes.part < files * disk.data_file_bytes) {
+    match disks.any(|disk| disk.free_bytes.part < files * disk.data_file_bytes.max(bytes_min)) {
         true => Err(Obstacle::Passing(
             "the disk has no room for a second data file, and for its growth".to_owned(),
         )),
@@ -400,14 +406,23 @@ fn check_leaving(
     log: &Log,
 ) -> Result<(), Obstacle> {
     let shared = &common.shared;
+    // The cluster may need this disk for its writes, and the copy can go as long as it isn't the last good one.
+    if shared.raft_status.a_disk_is_full() && largest_source(common).is_some() {
+        drop(others.dirs.disk.remove_file(&prepared_copy(others.dirs)));
+    }
     if shared.availability() != Availability::Available {
         return Err(Obstacle::Passing("the cluster isn't available".to_owned()));
     }
     let has_copy = has_prepared_copy(others.dirs);
     if !has_copy {
         // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
-        let is_urgent = shared.is_sidelined() || outage.is_some();
-        check_room(common, if is_urgent { 1 } else { 2 })?;
+        let may_leave = || shared.journal.is_some() || check_quorum(common, None).is_ok();
+        let is_urgent = outage.is_some() || (shared.is_sidelined() && may_leave());
+        check_room(
+            common,
+            if is_urgent { 1 } else { 2 },
+            largest_source(common).unwrap_or(0),
+        )?;
     }
     if shared.journal.is_some() {
         check_settings()?;
@@ -472,7 +487,10 @@ fn prepare_copy(common: &Common, others: &mut Others<'_>, log: &Log) -> Result<(
                 .span("took", began.elapsed())
                 .emit();
         }
-        Err(obstacle) if !reads_again(common, &mut others.recheck) => return Err(obstacle),
+        Err(obstacle) if !reads_again(common, &mut others.recheck) => {
+            others.refresh_at = Instant::now();
+            return Err(obstacle);
+        }
         Ok(None) | Err(_) => {}
     }
     Ok(())
@@ -514,7 +532,7 @@ struct Others<'a> {
     asker: Asker<'a>,
     /// When we stop waiting for sources that hang, because the cluster may be waiting for us.
     answers_by: Option<Instant>,
-    /// Whether we leave the other members and the backups until we are running, because the cluster may need our vote.
+    /// Whether we leave all sources but a prepared copy until we are running, because the cluster may need our vote.
     are_for_later: bool,
     /// When the prepared copy is next brought up to date.
     refresh_at: Instant,

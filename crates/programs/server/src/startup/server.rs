@@ -22,7 +22,7 @@ use member::{Fatal, Shared};
 use mutex::lock;
 use otlp::{Exporter, Tracer};
 use rafthttp::Dialer;
-use recovery::repair::{Obstacle, check_limit, find_damage, recent_repairs};
+use recovery::repair::{Obstacle, check_limit, find_damage, has_prepared_copy, recent_repairs};
 use tokio::sync::Semaphore;
 use types::MemberId;
 
@@ -730,7 +730,8 @@ fn wal_dir(config: &Config) -> std::path::PathBuf {
 fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
     let dirs = auto_cluster::directories(&setup.config, &setup.disk);
     let member = match setup.bootstrap.has_peers() {
-        true if setup.config.force_new_cluster => open_member(setup)?,
+        // The other members are gone, so we only repair from a copy that is already here.
+        true if setup.config.force_new_cluster && !has_prepared_copy(&dirs) => open_member(setup)?,
         true => open_with_peers(setup, &dirs)?,
         false => open_on_journal(setup, &dirs)?,
     };

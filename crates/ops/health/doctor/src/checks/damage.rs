@@ -81,7 +81,7 @@ fn damaged_data_file(member: &Member) -> Option<Finding> {
             "on its machine. Its log says what the repair is waiting for",
         )
         .advise(
-            "If the log says that a good copy is ready, and the member keeps waiting although all members are running, \
+            "If the log says that a good copy is ready, and the member keeps waiting, you can \
              restart it to repair it at once. Writes may pause meanwhile. Without a good copy, don't restart it, because \
              it may not serve again. See docs/runbooks/corruption.md.",
         );

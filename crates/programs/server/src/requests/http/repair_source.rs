@@ -69,6 +69,7 @@ fn encode(answer: Result<Answer, Obstacle>) -> HttpResponse {
 fn status(common: &Common) -> Status {
     let shared = &common.shared;
     let is_leaving = common.driver.is_leaving_for_repair.load(Ordering::SeqCst);
+    let rows = common.views.load().db.clone();
     Status {
         member_id: shared.member_id,
         has_leader: shared.raft_status.leader() != MemberId::NONE,
@@ -76,6 +77,7 @@ fn status(common: &Common) -> Status {
         accepts_entries: !is_leaving && !shared.raft_status.a_disk_is_full(),
         serves: shared.distrusts_data().is_none(),
         connected: connected_members(shared).iter().map(|member| member.id).collect(),
+        copy_bytes: shared.why_no_source(&rows).is_none().then(|| rows.size()),
         awaits_copy: common.driver.copy_receiver.is_waiting(),
     }
 }

@@ -431,7 +431,9 @@ fn check_leaving(
     if !has_copy || Instant::now() >= others.refresh_at {
         prepare_copy(common, others, log)?;
     }
-    check_settings()?;
+    if outage.is_none() {
+        check_settings()?;
+    }
     check_quorum(common, outage)?;
     // Whatever we replay now, the start doesn't have to.
     prepare_copy(common, others, log)?;

@@ -3,12 +3,12 @@
 //! A running member that finds damage prepares a good copy, and executes its program anew as soon as [`wait_for_turn`] allows.
 //! The start then installs the copy. Until then, the member rebuilds the snapshots that it has to send.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use client::page::REPAIRING;
@@ -33,6 +33,7 @@ use crate::background::auto_cluster;
 use crate::clock::unix_ms;
 use crate::driver::Event;
 use crate::peers::codec::REPAIR_PATH;
+use crate::peers::repair_calls::{CopyReceiver, STATUS_TIMEOUT, connected_members, status_of, statuses};
 use crate::requests::front_thread::Common;
 use crate::startup::bootstrap::{self, Gauge, StandIn, StartError, Waiter};
 
@@ -53,8 +54,6 @@ const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
 const REST: Duration = Duration::from_secs(60);
 /// A voter that takes longer than this to sync an entry would slow down every write while the quorum depends on it.
 const SYNC_MAX: Duration = Duration::from_millis(250);
-/// How long we wait for a member's status, which it gives at once.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Members that give their status within this time are asked for a copy first.
 const PROMPT_ANSWER: Duration = Duration::from_millis(500);
 /// A prepared copy is brought up to date this often, so that the WAL keeps reaching back to it.
@@ -391,12 +390,6 @@ impl Outage {
     }
 }
 
-pub fn connected_members(shared: &member::Shared) -> Vec<Member> {
-    let mut members = shared.cluster_info().members.clone();
-    members.retain(|member| shared.active_since(member.id).is_some());
-    members
-}
-
 /// Checks that the member can stop: a good copy is ready, and either the cluster can do without the member or the `outage`
 /// goes on.
 fn check_leaving(
@@ -443,9 +436,17 @@ fn check_leaving(
     check_quorum(common, outage).inspect_err(|_| is_leaving.store(false, Ordering::SeqCst))
 }
 
+/// The path of `--config-file`, and its content at the start.
+static CONFIG_FILE: OnceLock<(String, Option<Vec<u8>>)> = OnceLock::new();
+
+/// Notes what `--config-file` says now, for [`check_settings`].
+pub fn remember_config_file(path: &str) {
+    CONFIG_FILE.get_or_init(|| (path.to_owned(), std::fs::read(path).ok()));
+}
+
 /// A restart would put changes into effect that the operator may not have finished, and might fail on them.
 fn check_settings() -> Result<(), Obstacle> {
-    match crate::startup::run::has_config_file_changed() {
+    match (CONFIG_FILE.get()).is_some_and(|(path, content)| std::fs::read(path).ok() != *content) {
         true => Err(Obstacle::Passing(
             "--config-file has changed, so we leave it to you to restart this member".to_owned(),
         )),
@@ -639,39 +640,6 @@ impl<'a> Others<'a> {
     }
 }
 
-/// Asks all `members` at once for their status, and returns the answers that arrive within `timeout`.
-fn statuses(dialer: &Dialer, members: &[Member], timeout: Duration) -> BTreeMap<MemberId, Status> {
-    let deadline = Instant::now() + timeout;
-    let (sender, answers) = channel();
-    // A member's URLs may include former ones, at which nothing answers.
-    for (id, url) in members
-        .iter()
-        .flat_map(|it| it.peer_urls.iter().map(|url| (it.id, url.clone())))
-    {
-        let (sender, dialer) = (sender.clone(), dialer.clone());
-        let ask = move || {
-            let response = bootstrap::send(&dialer, &url, Call::get(REPAIR_PATH, timeout)).ok()?;
-            let status = serde_json::from_slice::<Status>(&response.body).ok()?;
-            // Such a URL may also belong to another member by now.
-            (status.member_id == id).then(|| sender.send(status))
-        };
-        drop(std::thread::Builder::new().spawn(ask));
-    }
-    drop(sender);
-    let mut statuses = BTreeMap::new();
-    while statuses.len() < members.len()
-        && let Ok(status) = answers.recv_timeout(deadline.saturating_duration_since(Instant::now()))
-    {
-        statuses.insert(status.member_id, status);
-    }
-    statuses
-}
-
-/// The status of `member`, unless it doesn't answer or doesn't run Mainstay 2.
-pub fn status_of(dialer: &Dialer, member: &Member) -> Option<Status> {
-    statuses(dialer, std::slice::from_ref(member), STATUS_TIMEOUT).remove(&member.id)
-}
-
 impl Sources for Others<'_> {
     fn responsive(&mut self, members: &[Member]) -> BTreeSet<MemberId> {
         let members = if self.are_for_later { &[] } else { members };
@@ -702,33 +670,11 @@ impl Sources for Others<'_> {
             Asker::Running(common) => &common.driver.copy_receiver,
             Asker::Stopped(inbox) => &inbox.receiver,
         };
-        let (sender, arrivals) = channel();
-        *lock(&receiver.awaited) = Some((member.id, sender));
-        let copy = self.call(member, None).and_then(|_| {
-            self.explain("it is copying the data of another member");
-            let failed = |text: &str| Err(Obstacle::Passing(text.to_owned()));
-            // Once the transfer has begun, we wait without a time limit, because the transport ends a transfer that stalls.
-            let mut is_receiving = false;
-            loop {
-                self.report_progress();
-                match arrivals.recv_timeout(ANSWER_TIMEOUT) {
-                    Ok(Arrival::Began) => is_receiving = true,
-                    Ok(Arrival::File(path)) => return Ok(path),
-                    Ok(Arrival::Ended) if is_receiving => {
-                        return failed("its copy was cut off, or this disk has no room for it");
-                    }
-                    Err(_) if !is_receiving => return failed("its copy hasn't arrived"),
-                    Ok(Arrival::Ended) | Err(_) => {}
-                }
-            }
-        });
-        *lock(&receiver.awaited) = None;
-        for late in arrivals.try_iter() {
-            if let Arrival::File(path) = late {
-                drop(self.dirs.disk.remove_file(&path));
-            }
-        }
-        copy
+        let expected = receiver.expect(member.id, &*self.dirs.disk);
+        self.call(member, None)?;
+        self.explain("it is copying the data of another member");
+        let copy = expected.wait(ANSWER_TIMEOUT, || self.report_progress());
+        copy.map_err(|text| Obstacle::Passing(text.to_owned()))
     }
 
     fn newest_backup(&mut self, last: LogIndex) -> Result<Option<LogIndex>, Obstacle> {
@@ -763,51 +709,6 @@ impl Sources for Others<'_> {
             self.trial_pause = (8 * self.trial_pause).min(TRIAL_PAUSE_MAX);
         }
         saved.map(|end| (path, end))
-    }
-}
-
-/// What the transport reports about a snapshot from the member that we have asked.
-enum Arrival {
-    Began,
-    File(PathBuf),
-    Ended,
-}
-
-/// Hands a copy from the transport to the thread that has asked for it.
-#[derive(Default)]
-pub struct CopyReceiver {
-    awaited: Mutex<Option<(MemberId, Sender<Arrival>)>>,
-}
-
-impl CopyReceiver {
-    pub fn is_waiting(&self) -> bool {
-        lock(&self.awaited).is_some()
-    }
-
-    /// Takes over the file that has been `received`, or removes it if nobody is waiting for it.
-    pub fn accept(&self, disk: &dyn Disk, received: PathBuf, from: MemberId) -> Result<(), String> {
-        if self.pass_on(from, Arrival::File(received.clone())) {
-            return Ok(());
-        }
-        drop(disk.remove_file(&received));
-        Err("this member hasn't asked for a copy".to_owned())
-    }
-
-    /// Reports that the transfer of a snapshot has begun or ended.
-    pub fn note_transfer(&self, from: MemberId, is_receiving: bool) {
-        self.pass_on(
-            from,
-            if is_receiving {
-                Arrival::Began
-            } else {
-                Arrival::Ended
-            },
-        );
-    }
-
-    fn pass_on(&self, from: MemberId, arrival: Arrival) -> bool {
-        let awaited = lock(&self.awaited);
-        (awaited.as_ref()).is_some_and(|(source, sender)| *source == from && sender.send(arrival).is_ok())
     }
 }
 

@@ -91,7 +91,7 @@ pub struct Driver {
     pub replica_downloads: crate::background::replica_downloads::ReplicaDownloads,
     /// Whether the member is about to stop in order to repair its data file.
     pub is_leaving_for_repair: std::sync::atomic::AtomicBool,
-    pub copy_receiver: crate::background::repair::CopyReceiver,
+    pub copy_receiver: crate::peers::repair_calls::CopyReceiver,
     /// The two ends of a channel without a buffer. See [`Driver::intercept_damaged_snapshot`].
     damaged_snapshots: SyncSender<Box<SnapshotTransfer>>,
     intercepted_snapshots: Mutex<Receiver<Box<SnapshotTransfer>>>,

@@ -6,9 +6,9 @@
 
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use api::version::ReleaseLine;
@@ -50,14 +50,6 @@ To run another server on this machine:
     --initial-cluster=default=http://localhost:12380
 ";
 
-/// The path of `--config-file`, and its content at the start.
-static CONFIG_FILE: OnceLock<(String, Option<Vec<u8>>)> = OnceLock::new();
-
-/// Whether a restart would find other settings in `--config-file`, or none.
-pub(crate) fn has_config_file_changed() -> bool {
-    (CONFIG_FILE.get()).is_some_and(|(path, content)| std::fs::read(path).ok() != *content)
-}
-
 /// Runs a server until a signal or a fatal error ends it. `args` does not contain the program's name.
 pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode {
     let mut notices = Vec::new();
@@ -86,7 +78,7 @@ pub fn run(program: &str, args: &[String], env: &[(String, String)]) -> ExitCode
         Err(error) => return refuse(&error, program, args, &notices),
     };
     if let Some(path) = &config.config_file {
-        CONFIG_FILE.get_or_init(|| (path.clone(), std::fs::read(path).ok()));
+        repair::remember_config_file(path);
     }
     if is_interactive(program, &config) {
         (config.log.style, config.log.level) = (Style::Short, Level::Warn);

@@ -12,8 +12,8 @@ use recovery::repair::{Obstacle, Request, Status, Witness, offer};
 use serde_json::json;
 use types::{LogIndex, MemberId, Term};
 
-use crate::background::repair::{connected_members, status_of};
 use crate::peers::codec::COPY_TERM;
+use crate::peers::repair_calls::{connected_members, status_of};
 use crate::requests::front_thread::Common;
 
 /// How long we keep the other member waiting, in the hope of a better answer.

@@ -55,14 +55,24 @@ pub fn run_all(options: &Options) -> Result<(), String> {
     } else {
         skipped.push(browser::TESTS);
     }
-    // Building the previous release takes longer than most of these tests, so its test runs only if it is provided.
-    if std::env::var_os("MAINSTAY_1_2_0").is_none() {
-        skipped.push("1_2_0");
-    }
     let peers = peers::provide(&programs)?;
-    // That Go comes from conda-forge, which only `verify` needs.
-    if !peers.join("3.7-go1.26").exists() {
-        skipped.push("with_an_old_go");
+    // Only `verify` provides these programs: the previous release takes long to build, and that Go comes from conda-forge.
+    for (tests, is_provided, step) in [
+        (
+            "1_2_0",
+            std::env::var_os("MAINSTAY_1_2_0").is_some(),
+            "--release long/upgrade",
+        ),
+        (
+            "with_an_old_go",
+            peers.join("3.7-go1.26").exists(),
+            "tests/black-box",
+        ),
+    ] {
+        if !is_provided {
+            println!("Any tests named *{tests}* are ignored; `cargo xtask verify {step}` runs them.");
+            skipped.push(tests);
+        }
     }
     let wal_tools = ["waltool-3.6", "waltool-3.7"].map(|name| peers.join(name).display().to_string());
     run(tests

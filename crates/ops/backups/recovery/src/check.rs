@@ -484,13 +484,14 @@ fn check_received(files: &Files, path: &Path) -> Result<(), String> {
     }
 }
 
-/// The term of an entry in the WAL. If the entry was overwritten, its last record counts.
+/// The term of an entry in the WAL. If another entry or a snapshot has overwritten it, the last record counts.
 fn term_of(files: &Files, index: LogIndex) -> Result<Option<Term>, wal::Error> {
     let mut records = Records::open_from(&*files.disk, &files.wal_dir, index)?;
     let mut term = None;
     while let Some(located) = records.next()? {
         match located.record()? {
             Record::Entry(entry) if entry.index == index => term = Some(entry.term),
+            Record::Snapshot(snapshot) if snapshot.index == index => term = Some(snapshot.term),
             _ => {}
         }
     }
@@ -694,6 +695,29 @@ mod tests {
             fs::copy(segment(&other), segment(files)).unwrap();
         };
         check(replace, "different members");
+    }
+
+    /// That happens to a former leader that receives a snapshot, or a copy for its repair.
+    #[test]
+    fn a_snapshot_may_replace_an_entry_of_an_older_term() {
+        let install = |files: &Files| {
+            let (index, term) = (LogIndex(5), Term(2));
+            let (mut wal, _) = Wal::open(&files.disk, &files.wal_dir, &Default::default()).unwrap();
+            let record = wal::SnapshotRecord {
+                index,
+                term,
+                conf_state: Some(Default::default()),
+            };
+            wal.save_snapshot_record(&record).unwrap();
+            wal.close().unwrap();
+            let db = Db::open(&files.disk, &files.db, Options::default()).unwrap();
+            let (mut store, _) = Store::open(db, StoreOptions::default()).unwrap();
+            store.set_consistent(index, term);
+            store.publish();
+            let done = store.take_commit(true).unwrap().run();
+            store.committed(done).unwrap();
+        };
+        check(install, "");
     }
 
     #[test]

@@ -53,7 +53,10 @@ pub struct Doubts {
 }
 
 /// Applies further raft entries to an existing data file. It keeps the whole key index in memory, but only a bounded
-/// number of pages and uncommitted changes. After an error or a crash, the file must be discarded.
+/// number of pages and uncommitted changes.
+///
+/// Each commit is synced, so after an error or a crash the file is intact, and ends with an earlier entry. That also keeps
+/// unsynced data from piling up, for which the WAL of a member on the same disk might have to wait.
 pub struct Replayer {
     machine: Machine,
     file: Arc<dyn disk::File>,
@@ -71,11 +74,7 @@ impl Replayer {
 
     /// Like [`Replayer::open`], but on any file system. A missing file is created as an empty store.
     pub fn open_on(disk: &Arc<dyn Disk>, data_file: &Path, rules: Rules) -> Result<Replayer, Error> {
-        let options = bbolt::Options {
-            sync: false,
-            ..Default::default()
-        };
-        let db = bbolt::Db::open(disk, data_file, options).map_err(mvcc::Error::Backend)?;
+        let db = bbolt::Db::open(disk, data_file, Default::default()).map_err(mvcc::Error::Backend)?;
         let file = disk
             .open(data_file, Open::Write)
             .map_err(Error::work_dir(data_file))?;
@@ -213,7 +212,7 @@ impl Replayer {
             .map_err(|error| Error::Store(error.to_string()))
     }
 
-    /// Writes all changes without syncing the file, and returns a read-only snapshot of it.
+    /// Writes all changes, and returns a read-only snapshot of the file.
     pub fn flush(&mut self) -> Result<bbolt::Snapshot, Error> {
         // During a downgrade, members lower the storage version in their data file without writing a log entry. A
         // replay has to do the same, because an older etcd would refuse a file with a higher version.

@@ -99,14 +99,14 @@ impl Snapshot {
 
     /// Writes the data without the checksum to a new file with mode 0600, and syncs that file.
     pub fn save_data_file(&self, path: &Path) -> io::Result<()> {
-        let mut file = File::options()
+        let file = File::options()
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(path)?;
         io::copy(
             &mut self.reader()?.take(self.content.bytes - CHECKSUM_BYTES),
-            &mut file,
+            &mut PacedFile::with_reserve(&file, 0),
         )?;
         file.sync_all()
     }

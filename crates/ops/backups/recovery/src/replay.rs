@@ -128,7 +128,7 @@ pub(crate) fn apply_all(path: &Path, rules: Rules, entries: &[Entry]) -> Result<
 ///
 /// # Errors
 /// [`Error::Replay`] if the WAL lacks an entry, and [`Error::Contradiction`] if the result differs from `damaged`.
-/// Discard the copy after any error.
+/// The copy may have some of the entries after any error.
 pub(crate) fn catch_up(
     dirs: &Directories,
     log: &Log,
@@ -575,5 +575,25 @@ mod tests {
         disk::sync_parent(&*dirs.disk, &path).unwrap();
         dirs.disk = disk.crash(0, CrashMode::LoseUnsynced).shared();
         assert_eq!(dirs.end_if_intact(&path), Some((LogIndex(3), Term(2))));
+    }
+
+    /// A prepared copy is brought up to date in place, and may be the last good one.
+    #[test]
+    fn a_power_failure_during_a_replay_leaves_the_copy_intact() {
+        for seed in 0..200 {
+            let disk = MemDisk::new();
+            let mut dirs = member(&disk, "ABCDEFGHIJKL");
+            let path = dirs.data.join("copy");
+            let mut log = Log::read(&dirs).unwrap();
+            log.commit = LogIndex(6);
+            catch_up(&dirs, &log, None, &path, LogIndex::ZERO, 1).unwrap();
+            disk::sync_parent(&*dirs.disk, &path).unwrap();
+            log.commit = LogIndex(12);
+            disk.stop_at(disk.steps() + seed % 20);
+            drop(catch_up(&dirs, &log, None, &path, LogIndex(6), 1));
+            dirs.disk = disk.crash(seed, CrashMode::Torn).shared();
+            let end = dirs.end_if_intact(&path).map(|(index, _)| index.0);
+            assert!(matches!(end, Some(6 | 12)), "seed {seed}: {end:?}");
+        }
     }
 }

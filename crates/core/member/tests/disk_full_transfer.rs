@@ -236,11 +236,35 @@ fn assert_has_kept_leading(trio: &Trio, at: usize) {
     assert_eq!(trio.leader_of(at), Some(at));
 }
 
+/// Pauses a member until it would need a snapshot.
+fn leave_behind(trio: &mut Trio, leader: usize, behind: usize) {
+    trio.paused.insert(behind);
+    // Wait until the leader stops keeping entries for the absent member, which it does after a minute.
+    trio.pass(ELECTION * 70);
+    (0..20).for_each(|_| trio.call(leader, put_sized("small", 10)));
+}
+
+/// The other two might not be able to reach each other.
+#[test]
+fn a_damaged_leader_stays_until_somebody_needs_a_snapshot() {
+    let (mut trio, [leader, previous, third]) = start_after_a_transfer();
+    damage(&mut trio, leader);
+    trio.pass(ELECTION * 10);
+    assert_has_kept_leading(&trio, leader);
+    trio.paused.insert(previous);
+    trio.pass(ELECTION * 70);
+    assert_has_kept_leading(&trio, leader);
+    (0..20).for_each(|_| trio.call(third, put_sized("small", 10)));
+    trio.until("the third leads", |trio| trio.leader_of(third) == Some(third));
+}
+
 #[test]
 fn a_damaged_leader_only_hands_over_to_a_voter_that_keeps_up() {
-    let (mut trio, [leader, _, slow]) = start_after_a_transfer();
+    let (mut trio, [leader, previous, slow]) = start_after_a_transfer();
+    leave_behind(&mut trio, leader, previous);
     trio.members[slow].wal_is_frozen = true;
-    assert_eq!(write(&mut trio, leader), Ok(()));
+    trio.members[leader].propose(put_sized("small", 10));
+    trio.pass(ELECTION);
     damage(&mut trio, leader);
     trio.pass(ELECTION * 10);
     assert_has_kept_leading(&trio, leader);
@@ -252,10 +276,7 @@ fn a_damaged_leader_only_hands_over_to_a_voter_that_keeps_up() {
 #[test]
 fn a_damaged_leader_does_not_hand_back_while_it_is_sending_a_snapshot() {
     let (mut trio, [leader, previous, behind]) = start_after_a_transfer();
-    trio.paused.insert(behind);
-    // Wait until the leader stops keeping entries for the absent member, which it does after a minute.
-    trio.pass(ELECTION * 70);
-    (0..20).for_each(|_| trio.call(leader, put_sized("small", 10)));
+    leave_behind(&mut trio, leader, behind);
     damage(&mut trio, leader);
     trio.lost = Some(raft::MessageKind::Snapshot);
     trio.paused.clear();

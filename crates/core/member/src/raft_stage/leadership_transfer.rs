@@ -222,9 +222,14 @@ impl RaftStage {
         }
         let status = self.raft.status();
         let transfers = &self.disk_full_transfer;
-        // A leader that is merely damaged serves well, so it doesn't hold up writes for a transfer that is likely to fail.
-        // It may also need minutes to rebuild a snapshot, and only gives up that work for a member that it hasn't tried.
+        // A leader that is merely damaged serves well, and its successor might not reach every member. So it stays until
+        // somebody may need a snapshot, and even then doesn't hold up writes for a transfer that is likely to fail.
+        // It may need minutes to rebuild that snapshot, and only gives up that work for a member that it hasn't tried.
         let is_only_damaged = !self.file_full && !is_stalled && !is_disputed;
+        let first = self.raft.first_index();
+        if is_only_damaged && status.peers.iter().all(|peer| peer.matched + 1 >= first) {
+            return;
+        }
         let sends_snapshot = (status.peers.iter()).any(|peer| peer.state == raft::PeerState::Snapshot);
         let is_promising = |peer: &raft::PeerStatus| {
             let is_fit = peer.state == raft::PeerState::Replicate && self.raft.keeps_up(peer.id);

@@ -14,6 +14,8 @@ const VALUE: &str = "needle-in-the-haystack";
 const FIRST_SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
 const OFTEN: &str = "--data-check-interval=1s";
 const SHORT_LOG: [&str; 2] = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
+/// What the guide tells operators to wait for in the log.
+const RESTART_HELPS: &str = "a restart would repair it";
 /// A transaction whose outcome depends on the value of "cold".
 const COLD_TXN: &str = "value(\"cold\") > \"a\"\n\nput outcome right\n\nput outcome wrong\n\n";
 
@@ -351,6 +353,36 @@ fn members_stop_waiting_for_a_source_once_their_own_files_are_intact_again() {
     (0..2).for_each(|at| assert_serves_the_value(&cluster, at));
 }
 
+/// As above, but the members can start, and so go on voting. Once one of them serves again, the other's restart would stop all writes.
+#[test]
+fn one_of_two_sidelined_voters_restarts_once_its_file_is_intact_again() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-passing-bits", 2, true);
+    let intact = [0, 1].map(|at| {
+        cluster.stop(at, Stop::Term);
+        fs::read(cluster.members[at].db()).expect("a data file")
+    });
+    for at in [0, 1] {
+        damage(&cluster, at);
+        cluster.spawn(at, &[]);
+        wait_for_metric(&cluster, at, "mainstay_sidelined 1");
+    }
+    for (member, bytes) in cluster.members.iter().zip(intact) {
+        let file = fs::File::options().write(true).open(member.db());
+        file.and_then(|file| file.write_all_at(&bytes, 0))
+            .expect("written");
+    }
+    let has_restarted = |cluster: &mut Cluster, at| cluster.server(at).log().contains("can be read again");
+    let first = eventually("one restarts", || {
+        (0..2).find(|at| has_restarted(&mut cluster, *at))
+    });
+    assert_serves_the_value(&cluster, first);
+    wait_for_log(&mut cluster, 1 - first, RESTART_HELPS);
+    cluster.restart(1 - first, Stop::Term);
+    assert_serves_the_value(&cluster, 1 - first);
+    assert_eq!([0, 1].map(|at| kept_files(&cluster, at)), [0, 0]);
+}
+
 /// Restarts a lone member with a backup target, waits for a backup, and writes the key "late". Returns the target's flag.
 fn start_backups(cluster: &mut Cluster, more: &[&str]) -> String {
     let target = cluster.members[0].dir.join("target");
@@ -460,7 +492,7 @@ fn stop_with_prepared_copy<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> 
     damage(&cluster, 2);
     cluster.spawn(2, &[]);
     assert!(log_line(&mut cluster, 2, "prepared a good copy").contains("the member m0"));
-    wait_for_log(&mut cluster, 2, "a good copy is ready");
+    wait_for_log(&mut cluster, 2, RESTART_HELPS);
     cluster.ctl_until_success(0, &["put", "meanwhile", ""]);
     assert_eq!(kept_files(&cluster, 2), 0);
     [2, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Kill));
@@ -478,8 +510,40 @@ fn a_prepared_copy_outlasts_a_start_without_repairs_and_serves_a_forced_cluster(
     assert_serves_the_value(&cluster, 2);
 }
 
+/// Storage that is away for a moment makes a good copy look damaged.
 #[test]
-fn a_member_votes_while_it_copies_another_and_keeps_the_copy_for_its_next_start() {
+fn a_prepared_copy_that_fails_its_check_is_set_aside_but_not_by_a_dry_run() {
+    let harness = Harness::find();
+    let mut cluster = stop_with_prepared_copy(&harness, "damage-failed-copy");
+    let copy = cluster.members[2].db().with_extension("prepared");
+    let broken = cluster.members[2].db().with_extension("prepared.broken");
+    let intact = fs::read(&copy).expect("a copy");
+    assert!(overwrite_copies(&copy, VALUE.as_bytes()) > 0);
+    let data_dir = format!("--data-dir={}", cluster.members[2].data().display());
+    let urls = format!("--initial-advertise-peer-urls={}", cluster.peer(2));
+    let list = cluster.initial(&cluster.all());
+    let dry_run = ["recover", "--dry-run", "--", "--name=m2", &data_dir, &urls, &list];
+    let (_, text) = run(&harness.mainstay, &dry_run);
+    assert!(text.contains("damaged too") && copy.exists(), "{text}");
+    cluster.spawn(2, &[]);
+    wait_for_metric(&cluster, 2, "mainstay_sidelined 1");
+    cluster.stop(2, Stop::Kill);
+    assert!(broken.exists() && !copy.exists());
+
+    // This is the way back that files.md describes.
+    fs::write(&broken, intact).expect("written");
+    let (_, text) = run(
+        &harness.mainstay,
+        &["utl", "inspect", &broken.display().to_string()],
+    );
+    assert!(text.to_lowercase().contains("keys"), "{text}");
+    fs::rename(broken, copy).expect("renamed");
+    (1..3).for_each(|at| cluster.spawn(at, &[]));
+    assert_serves_the_value(&cluster, 2);
+}
+
+#[test]
+fn a_running_member_copies_another_and_keeps_the_copy_for_its_next_start() {
     let harness = Harness::find();
     let mut cluster = stop_with_prepared_copy(&harness, "damage-running-copy");
     (1..3).for_each(|at| cluster.spawn(at, &[]));
@@ -724,6 +788,7 @@ fn a_damaged_leader_gets_the_snapshot_that_its_quorum_needs_from_a_replica() {
     cluster.ctl_until_success(0, &["put", "afterwards", ""]);
     assert_serves_the_value(&cluster, 2);
     assert!(log_line(&mut cluster, 0, "prepared a good copy").contains("the member m3"));
+    assert!(!cluster.server(0).log().contains("stopping to repair"));
 }
 
 /// While nobody writes, a member that is cut off from its leader has every entry, but the quorum can't count on it.
@@ -740,6 +805,19 @@ fn a_member_without_a_leader_tells_a_damaged_one_not_to_rely_on_it() {
     wait_for(r#""has_leader":true"#);
     cluster.stop(1, Stop::Kill);
     wait_for(r#""has_leader":false"#);
+}
+
+#[test]
+fn a_member_is_no_source_for_another_cluster() {
+    let harness = Harness::find();
+    let cluster = start(&harness, "damage-foreign", 1, false);
+    let body = r#"{"cluster_id":1,"member_id":1,"index":1}"#;
+    let request = format!(
+        "POST /mainstay/repair HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let response = conformance::http(cluster.members[0].peer_port(), &request).expect("a response");
+    assert!(response.contains(" 409 "), "{response}");
 }
 
 #[test]
@@ -835,17 +913,17 @@ fn a_scrub_finds_damage_and_the_repair_waits_until_the_cluster_can_spare_the_mem
     let mut cluster = start(&harness, "damage-scrub", 3, true);
     cluster.stop(0, Stop::Term);
     cluster.spawn(0, &[OFTEN]);
-    // A member doesn't hand the leadership straight back, so it must not come from m2.
+    // A member wouldn't hand the leadership straight back, so it must not come from m2.
     [1, 0].into_iter().for_each(|at| cluster.make_leader(at));
     cluster.stop(1, Stop::Term);
     damage(&cluster, 0);
     wait_for_log(&mut cluster, 0, "the cluster would lose its quorum");
     assert!(mainstay(&cluster, 2, "status").contains("The data file of m0 is damaged"));
-    wait_for_metric(&cluster, 2, "etcd_server_is_leader 1");
     let file = cluster.members[0].dir.join("again").display().to_string();
     assert!(!cluster.try_ctl(0, &["snapshot", "save", &file], "").0);
     cluster.ctl_until_success(2, &["put", "meanwhile", ""]);
-    assert!(!cluster.server(0).log().contains("stopping to repair"));
+    let log = cluster.server(0).log();
+    assert!(!log.contains("stopping to repair") && !log.contains("damaged or disputed"));
     cluster.spawn(1, &[]);
     wait_for_log(&mut cluster, 0, "repaired the data file");
     assert_serves_the_value(&cluster, 0);
@@ -1366,7 +1444,7 @@ fn a_member_that_needs_a_damaged_page_for_an_entry_goes_on_voting() {
             },
         );
     }
-    wait_for_log(&mut cluster, 0, "a good copy is ready");
+    wait_for_log(&mut cluster, 0, RESTART_HELPS);
     cluster.stop(0, Stop::Term);
     cluster.spawn(0, &["--auto-repair-limit=1"]);
     assert!(

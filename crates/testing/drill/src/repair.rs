@@ -172,7 +172,8 @@ impl Operator<'_> {
                 } else if finding["check"] == "data-differs" && words.contains("runbooks/corruption.md") {
                     advice.extend(self.replace_minority());
                 } else if words.contains(RESTART) {
-                    let must_wait = |at: &usize| complaints(self.world, *at).contains("a good copy is ready");
+                    let must_wait =
+                        |at: &usize| complaints(self.world, *at).contains("a restart would repair it");
                     advice.extend(subject.filter(must_wait).map(|at| (at, RESTART.to_owned())));
                 } else if command.starts_with("systemctl status") {
                     advice.extend(self.read_log(place));

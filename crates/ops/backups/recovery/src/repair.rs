@@ -111,6 +111,10 @@ pub struct Status {
 
 /// The copies outside the member's own directory. Files must be synced, and lie in the directory of the data file.
 pub trait Sources {
+    /// Fails if this isn't the time to make a new copy, which can take minutes. Only copies that are already here count then.
+    fn allow_new_copy(&mut self) -> Result<(), Obstacle> {
+        Ok(())
+    }
     /// The members that answer at once. They are asked first, so that dead ones don't use up the time.
     fn responsive(&mut self, _members: &[Member]) -> BTreeSet<MemberId> {
         BTreeSet::new()
@@ -164,6 +168,8 @@ pub(crate) struct Operator {
     pub accepts_loss: bool,
     /// The member's `--max-learners`.
     pub learners_max: usize,
+    /// Whether they only ask if a repair would work, so that no existing file may change.
+    pub is_trial: bool,
 }
 
 /// What a member with a damaged data file still knows.
@@ -286,8 +292,8 @@ pub fn can_spare(
     fit.values().any(could_lead) || !voters.contains(&own) || voters.len() == 1
 }
 
-/// Where [`Repair::prepare_copy`] leaves its result. That may become the last good copy, so it is kept until the data file is
-/// sound again, or until it has proved useless.
+/// Where [`Repair::prepare_copy`] leaves its result. That may become the last good copy, so a repair never deletes it. If it
+/// fails a check, it gets a name that ends in `.broken`.
 pub fn prepared_copy(dirs: &Directories) -> PathBuf {
     dirs.data_file().with_extension("prepared")
 }
@@ -526,8 +532,8 @@ impl<'a> Repair<'a> {
         }
     }
 
-    /// Replaces the data file of the stopped member from the first source that works: its prepared copy, its WAL,
-    /// a snapshot that it has received, another member, or the backups. It is safe to crash at any point, and to try again.
+    /// Replaces the data file of the stopped member from the first source that works: its prepared copy, a snapshot
+    /// that it has received, its WAL, another member, or the backups. It is safe to crash at any point, and to try again.
     pub fn run(self, sources: &mut dyn Sources, unix_ms: u64) -> Result<Repaired, Obstacle> {
         let dirs = self.dirs;
         let GoodCopy { source, path } = self.find_copy(sources)?;
@@ -588,18 +594,17 @@ impl<'a> Repair<'a> {
         let mut obstacles = Vec::new();
         if has_prepared_copy(self.dirs) {
             let source = "the copy that it had prepared";
-            match self.adopt(&prepared_copy(self.dirs), Checksums::Optional) {
+            let copy = prepared_copy(self.dirs);
+            let adopted = match self.operator.is_some_and(|operator| operator.is_trial) {
+                true => (self.verify(&copy, Checksums::Optional)).and_then(|_| self.join_to_wal(&copy)),
+                false => self.adopt(&copy, Checksums::Optional),
+            };
+            match adopted {
                 Ok(path) => return Ok(GoodCopy::new(source, &path)),
-                // The disk may be full, or the copy on its way as a snapshot. Neither is a reason to make another.
-                Err(obstacle) if obstacle.is_passing() && self.live.is_some() => {
-                    return Err(obstacle.of(source));
-                }
+                // A running member has to see whether its disk has room before it makes another copy.
+                Err(obstacle) if self.live.is_some() => return Err(obstacle.of(source)),
                 Err(obstacle) => obstacles.push(obstacle.of(source)),
             }
-        }
-        match self.replay_everything() {
-            Ok(path) => return Ok(GoodCopy::new("its own WAL", &path)),
-            Err(obstacle) => obstacles.push(obstacle),
         }
         // A running member installs its snapshots in another way.
         if self.live.is_none()
@@ -610,6 +615,11 @@ impl<'a> Repair<'a> {
             if self.applied.is_none_or(|applied| end >= applied) {
                 return Ok(GoodCopy::new(path.display(), &path));
             }
+        }
+        sources.allow_new_copy()?;
+        match self.replay_everything() {
+            Ok(path) => return Ok(GoodCopy::new("its own WAL", &path)),
+            Err(obstacle) => obstacles.push(obstacle),
         }
         let responsive = sources.responsive(&self.others);
         self.others.sort_by_key(|member| !responsive.contains(&member.id));
@@ -640,6 +650,7 @@ impl<'a> Repair<'a> {
         }
         let path = self.clear_scratch_file();
         self.catch_up(&path, LogIndex::ZERO)
+            .inspect_err(|_| self.remove(&path))
             .map_err(|obstacle| obstacle.of("its WAL"))?;
         self.shrink(path)
     }
@@ -759,16 +770,20 @@ impl<'a> Repair<'a> {
         Ok(fits && witness(&self.dirs.disk, &self.dirs.wal_dir(), self.committed, commit)?.is_none())
     }
 
-    /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is given up.
+    /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is [rejected](Repair::reject).
     fn prepare(&self, copy: &Path, checksums: Checksums) -> Result<(), Obstacle> {
+        self.verify(copy, checksums)
+            .and_then(|end| self.catch_up(copy, end))
+            .inspect_err(|obstacle| self.reject(copy, obstacle))
+    }
+
+    /// Reads every page of a copy, and returns its last entry.
+    fn verify(&self, copy: &Path, checksums: Checksums) -> Result<LogIndex, Obstacle> {
         let has_checksums =
             matches!(local::open(self.dirs, copy), Ok(Some(db)) if db.snapshot().has_checksums());
         match self.dirs.end_if_intact(copy) {
-            Some((end, _)) if has_checksums || checksums == Checksums::Optional => self.catch_up(copy, end),
-            _ => {
-                self.remove(copy);
-                Err(Obstacle::lasting("the copy is damaged too"))
-            }
+            Some((end, _)) if has_checksums || checksums == Checksums::Optional => Ok(end),
+            _ => Err(Obstacle::lasting("the copy is damaged too")),
         }
     }
 
@@ -784,27 +799,26 @@ impl<'a> Repair<'a> {
         Some(db.snapshot())
     }
 
-    /// Replays the WAL onto a copy that ends with the entry `end`. A copy that fails is given up.
+    /// Replays the WAL onto a copy that ends with the entry `end`.
     fn catch_up(&self, copy: &Path, end: LogIndex) -> Result<(), Obstacle> {
         let damaged = self.rows_to_match();
         let learners_max = self
             .operator
             .map_or(replay::DEFAULT_LEARNERS_MAX, |operator| operator.learners_max);
-        let result = match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end, learners_max) {
+        match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end, learners_max) {
             Ok(None) => Ok(()),
             Ok(Some(index)) => self.check_accepted(format!(
                 "nothing shows whether entry {index} was refused, so the result may differ from what clients have seen"
             )),
             Err(error) => Err(error.into()),
-        };
-        result.inspect_err(|obstacle| self.give_up(copy, obstacle))
+        }
     }
 
-    /// Verifies a copy, makes it one that the WAL continues, and returns its new path. A copy that fails is given up.
+    /// Verifies a copy, makes it one that the WAL continues, and returns its new path. A copy that fails is rejected.
     fn adopt(&self, copy: &Path, checksums: Checksums) -> Result<PathBuf, Obstacle> {
         self.prepare(copy, checksums)?;
         self.join_to_wal(copy)
-            .inspect_err(|obstacle| self.give_up(copy, obstacle))
+            .inspect_err(|obstacle| self.reject(copy, obstacle))
     }
 
     fn join_to_wal(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
@@ -831,10 +845,13 @@ impl<'a> Repair<'a> {
         Ok(snapfile::db_path(&disk::parent(copy), index))
     }
 
-    /// Removes a copy that has failed, unless it is the prepared one and may work another time.
-    fn give_up(&self, copy: &Path, obstacle: &Obstacle) {
-        if !obstacle.is_passing() || copy != prepared_copy(self.dirs) {
+    /// Removes a new copy that has failed, since its source is still there. The source of the prepared copy may be gone, so
+    /// that one is only set aside, or stays where it is if it may work another time.
+    fn reject(&self, copy: &Path, obstacle: &Obstacle) {
+        if copy != prepared_copy(self.dirs) {
             self.remove(copy);
+        } else if !obstacle.is_passing() {
+            drop(self.dirs.set_aside(copy));
         }
     }
 

@@ -32,6 +32,7 @@ use types::{LogIndex, MemberId};
 use crate::background::auto_cluster;
 use crate::clock::unix_ms;
 use crate::driver::Event;
+use crate::peers::call::send;
 use crate::peers::codec::REPAIR_PATH;
 use crate::peers::repair_calls::{CopyReceiver, STATUS_TIMEOUT, connected_members, status_of, statuses};
 use crate::requests::front_thread::Common;
@@ -65,7 +66,8 @@ const RECHECK_PAGES: u64 = 256;
 pub fn recorded_damage(dirs: &Directories) -> Option<String> {
     // We can ignore an error here, because opening the member reports it.
     let recorded = doubts::read(&*dirs.disk, &dirs.data).ok()?;
-    if !recorded.contains(&Doubt::DamagedPage) {
+    // The record may be missing because the disk was full, and a start that overlooked the damage would delete the copy.
+    if !recorded.contains(&Doubt::DamagedPage) && !has_prepared_copy(dirs) {
         return None;
     }
     find_damage(dirs)
@@ -141,11 +143,6 @@ impl Stopped<'_> {
                 others.are_for_later = may_start && !repair.is_only_voter();
                 transport = Some(self.listen(repair, &inbox)?);
             }
-            // Even a replay of our own WAL would keep the cluster waiting.
-            let attempt = attempt.and_then(|repair| match has_prepared_copy(self.dirs) {
-                true => Ok(repair),
-                false => others.check_turn().map(|()| repair),
-            });
             match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
                 Ok(repaired) => {
                     log.warn("repaired the data file; check this machine's disk")
@@ -269,14 +266,13 @@ pub fn wait_for_turn(
         let mut reasons = auto_cluster::Reasons::new();
         let mut snapshot_reasons = auto_cluster::Reasons::new();
         let mut outage = None;
-        let mut has_rebuilt = false;
+        let mut owes_snapshot = false;
         while common.views.load().db.damage().is_some() {
-            // A restart would only interrupt the snapshot that the cluster is waiting for.
-            let sends_snapshots = has_rebuilt && !common.shared.is_sidelined();
-            outage = Outage::follow(outage, &common).filter(|_| !sends_snapshots);
+            outage = Outage::follow(outage, &common);
             let long_outage = outage.filter(|outage| outage.since.elapsed() > STUCK_AFTER);
             let asked = Instant::now();
-            let Err(obstacle) = check_leaving(&common, &mut others, long_outage, &thread_log) else {
+            let leaving = check_leaving(&common, &mut others, long_outage, owes_snapshot, &thread_log);
+            let Err(obstacle) = leaving else {
                 return drop(events.send(Event::MayRepair));
             };
             let text = "the repair of the data file has to wait";
@@ -289,14 +285,14 @@ pub fn wait_for_turn(
             };
             let intercepted = Instant::now();
             let rebuilt = send_rebuilt(&common, &mut others, transfer, &thread_log);
-            has_rebuilt = rebuilt.is_ok();
+            owes_snapshot = rebuilt.is_err();
             if let Err(obstacle) = rebuilt {
                 let text = "can't rebuild the damaged data file for a snapshot";
                 snapshot_reasons.report(text, &obstacle.to_string(), &thread_log);
             }
             std::thread::sleep(cooldown(intercepted));
         }
-        drop(dirs.disk.remove_file(&prepared_copy(&dirs)));
+        forget_damage(&dirs);
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
         log.error("this member can't repair itself").error(error).emit();
@@ -353,7 +349,8 @@ fn check_room(common: &Common, files: u64, bytes_min: u64) -> Result<(), Obstacl
     }
 }
 
-/// A time in which the cluster accepts no client's writes.
+/// A time in which this member is sidelined, and the cluster accepts no client's writes. A member that still serves never
+/// has to stop for the cluster's sake, because it can send its good copy as a snapshot.
 #[derive(Clone, Copy)]
 struct Outage {
     since: Instant,
@@ -373,7 +370,7 @@ impl Outage {
             .find(|outage| outage.goes_on(common))
     }
 
-    /// Either nothing gets committed, as when the quorum needs a snapshot that we can't send. Or we are sidelined, and every
+    /// Either nothing gets committed, as when the quorum needs a snapshot that we can't send. Or every
     /// connected voter and read replica says that it can't serve the data from before the outage.
     fn goes_on(&self, common: &Common) -> bool {
         let shared = &common.shared;
@@ -386,16 +383,17 @@ impl Outage {
             let statuses = statuses(&common.dialer, &members, STATUS_TIMEOUT);
             statuses.into_values().filter(serves_nothing).count() == members.len()
         };
-        is_stalled || (shared.is_sidelined() && nobody_serves())
+        shared.is_sidelined() && (is_stalled || nobody_serves())
     }
 }
 
 /// Checks that the member can stop: a good copy is ready, and either the cluster can do without the member or the `outage`
-/// goes on.
+/// goes on. A member that `owes_snapshot` has lacked the copy for its last one.
 fn check_leaving(
     common: &Common,
     others: &mut Others<'_>,
     outage: Option<Outage>,
+    owes_snapshot: bool,
     log: &Log,
 ) -> Result<(), Obstacle> {
     let shared = &common.shared;
@@ -410,7 +408,7 @@ fn check_leaving(
     if !has_copy {
         // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
         let may_leave = || shared.journal.is_some() || check_quorum(common, None).is_ok();
-        let is_urgent = outage.is_some() || (shared.is_sidelined() && may_leave());
+        let is_urgent = owes_snapshot || outage.is_some() || (shared.is_sidelined() && may_leave());
         check_room(
             common,
             if is_urgent { 1 } else { 2 },
@@ -421,15 +419,16 @@ fn check_leaving(
         check_settings()?;
         return check_limit(others.dirs, common.config.auto_repair_limit, unix_ms());
     }
-    if !has_copy || Instant::now() >= others.refresh_at {
+    if !has_copy {
         prepare_copy(common, others, log)?;
     }
-    if outage.is_none() {
-        check_settings()?;
-    }
-    check_quorum(common, outage)?;
+    let settings = outage.map_or_else(check_settings, |_| Ok(()));
+    let may_leave = settings.and_then(|()| check_quorum(common, outage));
     // Whatever we replay now, the start doesn't have to.
-    prepare_copy(common, others, log)?;
+    if may_leave.is_ok() || Instant::now() >= others.refresh_at {
+        prepare_copy(common, others, log)?;
+    }
+    may_leave?;
     // We announce it before we ask again, so that of two members that decide at once, at least one hears of the other.
     let is_leaving = &common.driver.is_leaving_for_repair;
     is_leaving.store(true, Ordering::SeqCst);
@@ -447,14 +446,17 @@ pub fn remember_config_file(path: &str) {
 /// A restart would put changes into effect that the operator may not have finished, and might fail on them.
 fn check_settings() -> Result<(), Obstacle> {
     match (CONFIG_FILE.get()).is_some_and(|(path, content)| std::fs::read(path).ok() != *content) {
-        true => Err(Obstacle::Passing(
-            "--config-file has changed, so we leave it to you to restart this member".to_owned(),
-        )),
+        true => Err(left_to_operator("--config-file has changed")),
         false => Ok(()),
     }
 }
 
-/// Checks that stopping this member takes nothing away from the cluster's clients.
+/// `doctor` and the guide tell operators to look for these words.
+fn left_to_operator(reason: &str) -> Obstacle {
+    Obstacle::Passing(format!("a restart would repair it, but {reason}"))
+}
+
+/// Checks that the cluster's clients would be served no worse without this member.
 fn check_quorum(common: &Common, outage: Option<Outage>) -> Result<(), Obstacle> {
     let shared = &common.shared;
     let ask = || statuses(&common.dialer, &connected_members(shared), STATUS_TIMEOUT);
@@ -468,9 +470,9 @@ fn check_quorum(common: &Common, outage: Option<Outage>) -> Result<(), Obstacle>
     if outage.is_some_and(|outage| outage.goes_on(common)) || is_dispensable() {
         return Ok(());
     }
-    let text = "a good copy is ready, and a restart installs it. But the cluster would lose its quorum meanwhile, \
-                counting only the voters that run Mainstay 2 and are up to date";
-    Err(Obstacle::Passing(text.to_owned()))
+    Err(left_to_operator(
+        "the cluster would lose its quorum meanwhile, counting only the voters that run Mainstay 2 and are up to date",
+    ))
 }
 
 /// Gets a good copy, or brings the one that we have up to date. A file that can be read again needs none.
@@ -535,7 +537,7 @@ struct Others<'a> {
     asker: Asker<'a>,
     /// When we stop waiting for sources that hang, because the cluster may be waiting for us.
     answers_by: Option<Instant>,
-    /// Whether we leave all sources but a prepared copy until we are running, because the cluster may need our vote.
+    /// Whether we make no new copy until we are running, because the cluster may need our vote.
     are_for_later: bool,
     /// When the prepared copy is next brought up to date.
     refresh_at: Instant,
@@ -574,15 +576,6 @@ impl<'a> Others<'a> {
         (self.trial, self.trial_pause) = (None, PAUSE_MIN);
     }
 
-    fn check_turn(&self) -> Result<(), Obstacle> {
-        match self.are_for_later {
-            true => Err(Obstacle::Passing(
-                "the cluster may need our vote first".to_owned(),
-            )),
-            false => Ok(()),
-        }
-    }
-
     /// Says what a stopped member is doing.
     fn explain(&self, reason: &str) {
         if let Asker::Stopped(inbox) = self.asker {
@@ -617,7 +610,7 @@ impl<'a> Others<'a> {
                 body: body.clone().into(),
                 ..Call::get(REPAIR_PATH, timeout)
             };
-            response = bootstrap::send(self.dialer, url, call);
+            response = send(self.dialer, url, call);
             if response.is_ok() {
                 break;
             }
@@ -641,15 +634,22 @@ impl<'a> Others<'a> {
 }
 
 impl Sources for Others<'_> {
+    fn allow_new_copy(&mut self) -> Result<(), Obstacle> {
+        match self.are_for_later {
+            true => Err(Obstacle::Passing(
+                "the cluster may need our vote first".to_owned(),
+            )),
+            false => Ok(()),
+        }
+    }
+
     fn responsive(&mut self, members: &[Member]) -> BTreeSet<MemberId> {
-        let members = if self.are_for_later { &[] } else { members };
         statuses(self.dialer, members, PROMPT_ANSWER)
             .into_keys()
             .collect()
     }
 
     fn ask(&mut self, member: &Member, index: LogIndex) -> Result<Witness, Obstacle> {
-        self.check_turn()?;
         // A voter that hangs would keep us waiting. A replica may be fine, since it only has to connect to the leader.
         if let Asker::Running(common) = self.asker
             && !member.is_learner
@@ -678,7 +678,6 @@ impl Sources for Others<'_> {
     }
 
     fn newest_backup(&mut self, last: LogIndex) -> Result<Option<LogIndex>, Obstacle> {
-        self.check_turn()?;
         let Some(backups) = self.backups else {
             return Ok(None);
         };
@@ -763,4 +762,25 @@ impl RaftHandler for Inbox {
     fn snapshot_sent(&self, _: MemberId, _: bool) {}
     fn removed_from_cluster(&self) {}
     fn serve_http(&self, _: HttpRequest, _: Responder) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_prepared_copy_makes_a_start_look_for_damage_that_was_never_recorded() {
+        let dirs = Directories {
+            disk: disk::mem::MemDisk::new().shared(),
+            data: "/data".into(),
+            wal: None,
+        };
+        dirs.disk
+            .create_dir_all(&disk::parent(&dirs.data_file()))
+            .unwrap();
+        for (file, is_found) in [(dirs.data_file(), false), (prepared_copy(&dirs), true)] {
+            dirs.disk.open(&file, Open::CreateNew).unwrap();
+            assert_eq!(recorded_damage(&dirs).is_some(), is_found);
+        }
+    }
 }

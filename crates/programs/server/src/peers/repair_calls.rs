@@ -1,5 +1,5 @@
 //! What a damaged member and its sources need from each other: their status, and the delivery of a copy. See
-//! `background::repair` for the damaged member's side, and `requests::http::repair_source` for that of a source.
+//! `background::repair` for the damaged member's side, and `requests::http::repair_source` for the source's side.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,14 +7,14 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use api::url;
 use disk::Disk;
 use mutex::lock;
-use rafthttp::{Call, Dialer, call_and_wait};
+use rafthttp::{Call, Dialer};
 use recovery::repair::Status;
 use state_machine::Member;
 use types::MemberId;
 
+use crate::peers::call::send;
 use crate::peers::codec::REPAIR_PATH;
 
 /// How long we wait for a member's status, which it gives at once.
@@ -37,12 +37,7 @@ pub fn statuses(dialer: &Dialer, members: &[Member], timeout: Duration) -> BTree
     {
         let (sender, dialer) = (sender.clone(), dialer.clone());
         let ask = move || {
-            let response = call_and_wait(
-                &dialer,
-                &url::parse_all([&*url]).ok()?[0],
-                Call::get(REPAIR_PATH, timeout),
-            )
-            .ok()?;
+            let response = send(&dialer, &url, Call::get(REPAIR_PATH, timeout)).ok()?;
             let status = serde_json::from_slice::<Status>(&response.body).ok()?;
             // Such a URL may also belong to another member by now.
             (status.member_id == id).then(|| sender.send(status))

@@ -81,8 +81,8 @@ fn damaged_data_file(member: &Member) -> Option<Finding> {
             "on its machine. Its log says what the repair is waiting for",
         )
         .advise(
-            "If the log says that a good copy is ready, and the member keeps waiting, you can \
-             restart it to repair it at once. Writes may pause meanwhile. Without a good copy, don't restart it, because \
+            "If the log says that a restart would repair it, and the member keeps waiting, you can \
+             restart it to repair it at once. Writes may pause meanwhile. Otherwise don't restart it, because \
              it may not serve again. See docs/runbooks/corruption.md.",
         );
     Some(finding)

@@ -7,15 +7,15 @@ use std::time::Duration;
 use auto_cluster::{Answer, Reply, Report};
 use rafthttp::{Call, Dialer, HttpResponse};
 
+use crate::peers::call::send;
 use crate::peers::codec::{AUTO_CLUSTER_BYTES_MAX, AUTO_CLUSTER_PATH};
-use crate::startup::bootstrap;
 
 /// How long a peer may take to answer.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks one process. Every question gets a new connection, so that it goes to wherever the host name points now.
 pub fn ask(dialer: &Dialer, url: &str, own: &Report) -> Answer {
-    answer(bootstrap::send(dialer, url, question(own)))
+    answer(send(dialer, url, question(own)))
 }
 
 /// Asks at the URLs in `peers` all at once, and delivers each answer as it arrives, along with its key. A question whose
@@ -29,7 +29,7 @@ pub fn ask_all<'a>(
     for (key, url) in peers {
         let (key, url, call) = (key.clone(), url.clone(), question(own));
         let (dialer, sender) = (dialer.clone(), sender.clone());
-        let ask = move || drop(sender.send((key, answer(bootstrap::send(&dialer, &url, call)))));
+        let ask = move || drop(sender.send((key, answer(send(&dialer, &url, call)))));
         drop(thread::Builder::new().spawn(ask));
     }
     answers

@@ -14,10 +14,10 @@ use member::Shared;
 use rafthttp::{Call, Dialer, HttpResponse};
 use types::{LogIndex, Lookup, MemberId, Revision, Term};
 
+use crate::peers::call::send;
 use crate::peers::codec;
 use crate::peers::kinds::BACKUP_TARGET_HEADER;
 use crate::requests::accept::OwnRequests;
-use crate::startup::bootstrap;
 
 /// The timeout for a peer's hash. It is generous because the peer has to read all its revisions.
 const HASH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -180,14 +180,14 @@ impl Source {
     }
 
     fn probe(&self, url: &str) -> Result<HttpResponse, String> {
-        bootstrap::send(&self.dialer, url, Call::get("/version", VERSION_TIMEOUT))
+        send(&self.dialer, url, Call::get("/version", VERSION_TIMEOUT))
     }
 
     fn peer_hash(&self, url: &str, revision: Revision) -> Result<MemberHash, String> {
         // A frozen peer still accepts connections, and would hold up the backup for the whole timeout of a hash.
         self.probe(url)?;
         let call = codec::hash_call(self.shared.cluster_id, revision, HASH_TIMEOUT);
-        let response = bootstrap::send(&self.dialer, url, call)?;
+        let response = send(&self.dialer, url, call)?;
         let found = codec::read_hash(&response);
         let found = found.ok_or_else(|| String::from_utf8_lossy(&response.body).trim().to_owned())?;
         Ok(MemberHash {

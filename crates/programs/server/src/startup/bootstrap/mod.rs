@@ -17,7 +17,6 @@ mod same_urls;
 mod self_join;
 mod stand_in;
 
-use api::url;
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine, Version};
 use config::Discovery;
 use disk::Disk;
@@ -25,9 +24,10 @@ use gocompat::log::{Level, Log as _, LogLine};
 use listener::descriptors::TooLow;
 use logging::Log;
 use member::{Config, InitialMember, Member};
-use rafthttp::{Call, Dialer, HttpResponse, call_and_wait};
+use rafthttp::{Call, Dialer};
 use types::Revision;
 
+use crate::peers::call::send;
 use crate::requests::accept::listen::ListenError;
 pub use bump::bump_revision;
 use initial_check::InitialCheck;
@@ -255,12 +255,6 @@ pub fn before_serving(opened: &Member, config: &Config, dialer: &Dialer, log: &L
         log.log(LogLine::new(Level::Error, "checkInitialHashKV failed").with("error", error.clone()));
     }
     checked
-}
-
-/// Sends a request to a peer URL, and waits for the response.
-pub fn send(dialer: &Dialer, url: &str, call: Call) -> Result<HttpResponse, String> {
-    let urls = url::parse_all([url])?;
-    call_and_wait(dialer, &urls[0], call).map_err(|error| error.to_string())
 }
 
 /// Refuses `--replica` on the data of any other kind of member. If that data was copied here in order to seed a replica,

@@ -23,7 +23,8 @@ use membership::{Error, Observation, PAUSE};
 use rafthttp::{Call, Dialer};
 
 use super::join::FirstStart;
-use super::{Once, StandIn, StartError, Waiter, adopt_release_line, send};
+use super::{Once, StandIn, StartError, Waiter, adopt_release_line};
+use crate::peers::call::send;
 pub use promotion::start_auto_promotion;
 use session::Session;
 

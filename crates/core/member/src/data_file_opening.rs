@@ -132,16 +132,20 @@ pub(crate) fn repair_membership(machine: &mut Machine, repair: &MembershipRepair
     machine.repair_membership(repair);
 }
 
+/// What it takes to make the members in `machine` agree with the raft configuration.
+pub(crate) fn membership_repair(machine: &Machine, conf_state: &raft::ConfState) -> MembershipRepair {
+    let members = machine.membership().members.values();
+    let members = members.map(|member| (member.id, member.is_learner));
+    let of = |ids: &[MemberId]| ids.iter().copied().collect();
+    MembershipRepair::find(members, &of(&conf_state.voters), &of(&conf_state.learners))
+}
+
 /// Like [`repair_membership`], but for a received snapshot, which carries the leader's raft configuration.
 pub(crate) fn repair_received_membership(machine: &mut Machine, snapshot: &raft::Snapshot, log: &dyn Log) {
     if machine.store().consistent().0 > snapshot.index {
         return;
     }
-    let conf_state = &snapshot.conf_state;
-    let members = machine.membership().members.values();
-    let members = members.map(|member| (member.id, member.is_learner));
-    let of = |ids: &[MemberId]| ids.iter().copied().collect();
-    let mut repair = MembershipRepair::find(members, &of(&conf_state.voters), &of(&conf_state.learners));
+    let mut repair = membership_repair(machine, &snapshot.conf_state);
     if let Ok(recorded) = state_machine::v2store::parse(&snapshot.data) {
         let stored = machine.membership();
         repair.outdated = MembershipRepair::find_outdated(

@@ -38,6 +38,8 @@ pub trait Router: Log {
     fn fatal(&self, fatal: Fatal);
     /// Reports that the data file has a damaged page.
     fn damaged(&self) {}
+    /// Reports whether the copy in [`ToApply::Repair`] has replaced the data file, and otherwise why not.
+    fn repair_ended(&self, _result: Result<(), String>) {}
     /// Reports that the member has been removed from its cluster. It refuses requests from now on, so the driver should
     /// send its clients elsewhere. A leader may need another election timeout or two until it has [stopped](Router::stopped).
     fn removed(&self) {}
@@ -112,7 +114,7 @@ pub enum JobKind {
     Scrub,
     /// Writing, verifying or removing an index checkpoint.
     Checkpoint,
-    /// Opening the data file of a received snapshot.
+    /// Opening the data file of a received snapshot, or bringing the copy for a repair up to date.
     Install,
     /// A read of old WAL entries that a lagging follower is waiting for.
     CatchUpRead,

@@ -150,6 +150,11 @@ impl Store {
         Ok(store)
     }
 
+    /// Makes [`Store::publish`] update `source` from now on. Its readers keep seeing their old store until then.
+    pub fn take_over_readers(&mut self, source: &ViewSource) {
+        self.source = source.clone();
+    }
+
     /// Continues an unfinished compaction. Returns whether there is one.
     fn resume_compaction(&mut self) -> Result<bool, Error> {
         let scheduled = self
@@ -411,6 +416,30 @@ impl Store {
                 self.pending.urgent |= written.pending.urgent;
                 self.is_stamp_due |= written.is_stamp_due;
                 Err(Error::Backend(error))
+            }
+        }
+    }
+
+    /// Commits all changes on this thread, and publishes the result. No commit job may be unfinished.
+    pub fn commit_now(&mut self) -> Result<(), Error> {
+        if let Some(job) = self.take_commit(true) {
+            self.committed(job.run())?;
+            // The previous view pins the pages that this commit has replaced.
+            self.publish();
+        }
+        Ok(())
+    }
+
+    /// Like [`Store::commit_now`], but also finishes all compactions.
+    pub fn commit_and_compact(&mut self) -> Result<(), Error> {
+        loop {
+            self.commit_now()?;
+            if !self.is_compacting() {
+                return Ok(());
+            }
+            if let CompactionNext::Scan(mut scan) = self.compaction_next() {
+                scan.run()?;
+                self.compaction_scanned(*scan)?;
             }
         }
     }

@@ -14,8 +14,6 @@ const VALUE: &str = "needle-in-the-haystack";
 const FIRST_SEGMENT: &str = "member/wal/0000000000000000-0000000000000000.wal";
 const OFTEN: &str = "--data-check-interval=1s";
 const SHORT_LOG: [&str; 2] = ["--snapshot-count=5", "--snapshot-catchup-entries=1"];
-/// What the guide tells operators to wait for in the log.
-const RESTART_HELPS: &str = "a restart would repair it";
 /// A transaction whose outcome depends on the value of "cold".
 const COLD_TXN: &str = "value(\"cold\") > \"a\"\n\nput outcome right\n\nput outcome wrong\n\n";
 
@@ -102,6 +100,11 @@ fn kept_files(cluster: &Cluster, at: usize) -> usize {
         .flatten();
     let folders = names.filter(|entry| entry.file_name().to_string_lossy().starts_with("before-repair-"));
     folders.filter(|folder| folder.path().join("db").exists()).count()
+}
+
+/// A member that executes its program anew goes on with the same log.
+fn assert_has_not_restarted(cluster: &mut Cluster, at: usize) {
+    assert!(!cluster.server(at).log().contains("stopping to repair"));
 }
 
 fn mainstay(cluster: &Cluster, at: usize, command: &str) -> String {
@@ -335,52 +338,31 @@ fn a_member_that_has_skipped_writes_is_reported_and_never_copied() {
 #[test]
 fn members_stop_waiting_for_a_source_once_their_own_files_are_intact_again() {
     let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-passing", 2, true);
-    let intact = [0, 1].map(|at| {
-        cluster.stop(at, Stop::Term);
-        fs::read(cluster.members[at].db()).expect("a data file")
-    });
-    for at in [0, 1] {
-        empty_data_file(&cluster, at);
-        cluster.spawn(at, &[]);
-        wait_for_log(&mut cluster, at, "waiting for a good copy");
+    for can_start in [false, true] {
+        let mut cluster = start(&harness, &format!("damage-passing-{can_start}"), 2, true);
+        let intact = [0, 1].map(|at| {
+            cluster.stop(at, Stop::Term);
+            fs::read(cluster.members[at].db()).expect("a data file")
+        });
+        for at in [0, 1] {
+            let (spoil, line): (fn(&Cluster, usize), _) = match can_start {
+                true => (damage, "the repair of the data file has to wait"),
+                false => (empty_data_file, "waiting for a good copy"),
+            };
+            spoil(&cluster, at);
+            cluster.spawn(at, &[]);
+            wait_for_log(&mut cluster, at, line);
+        }
+        let restore = |at: usize| {
+            let file = fs::File::options().write(true).open(cluster.members[at].db());
+            file.and_then(|file| file.write_all_at(&intact[at], 0))
+                .expect("written");
+        };
+        (0..2).for_each(restore);
+        (0..2).for_each(|at| assert_serves_the_value(&cluster, at));
+        assert!((0..2).any(|at| cluster.server(at).log().contains("can be read again")));
+        assert!((0..2).any(|at| kept_files(&cluster, at) == 0));
     }
-    for (member, bytes) in cluster.members.iter().zip(intact) {
-        let file = fs::File::options().write(true).open(member.db());
-        file.and_then(|file| file.write_all_at(&bytes, 0))
-            .expect("written");
-    }
-    (0..2).for_each(|at| assert_serves_the_value(&cluster, at));
-}
-
-/// As above, but the members can start, and so go on voting. Once one of them serves again, the other's restart would stop all writes.
-#[test]
-fn one_of_two_sidelined_voters_restarts_once_its_file_is_intact_again() {
-    let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-passing-bits", 2, true);
-    let intact = [0, 1].map(|at| {
-        cluster.stop(at, Stop::Term);
-        fs::read(cluster.members[at].db()).expect("a data file")
-    });
-    for at in [0, 1] {
-        damage(&cluster, at);
-        cluster.spawn(at, &[]);
-        wait_for_metric(&cluster, at, "mainstay_sidelined 1");
-    }
-    for (member, bytes) in cluster.members.iter().zip(intact) {
-        let file = fs::File::options().write(true).open(member.db());
-        file.and_then(|file| file.write_all_at(&bytes, 0))
-            .expect("written");
-    }
-    let has_restarted = |cluster: &mut Cluster, at| cluster.server(at).log().contains("can be read again");
-    let first = eventually("one restarts", || {
-        (0..2).find(|at| has_restarted(&mut cluster, *at))
-    });
-    assert_serves_the_value(&cluster, first);
-    wait_for_log(&mut cluster, 1 - first, RESTART_HELPS);
-    cluster.restart(1 - first, Stop::Term);
-    assert_serves_the_value(&cluster, 1 - first);
-    assert_eq!([0, 1].map(|at| kept_files(&cluster, at)), [0, 0]);
 }
 
 /// Restarts a lone member with a backup target, waits for a backup, and writes the key "late". Returns the target's flag.
@@ -399,7 +381,7 @@ fn start_backups(cluster: &mut Cluster, more: &[&str]) -> String {
 }
 
 #[test]
-fn a_running_member_only_stops_for_backups_that_it_can_restore() {
+fn a_lone_member_keeps_serving_whether_or_not_its_backups_can_repair_it() {
     let harness = Harness::find();
     for are_good in [true, false] {
         let mut cluster = start(&harness, &format!("damage-trial-{are_good}"), 1, true);
@@ -417,7 +399,7 @@ fn a_running_member_only_stops_for_backups_that_it_can_restore() {
             wait_for_log(&mut cluster, 0, "the repair of the data file has to wait");
         }
         assert!(cluster.ctl(0, &["get", "late"]).contains("late"));
-        assert_eq!(cluster.server(0).log().contains("stopping to repair"), are_good);
+        assert_has_not_restarted(&mut cluster, 0);
     }
 }
 
@@ -485,72 +467,23 @@ fn log_line(cluster: &mut Cluster, at: usize, text: &str) -> String {
         .to_owned()
 }
 
-/// Lets m2 prepare a copy from m0 while m1 is down, and then kills both. Only those two have the key "meanwhile".
-fn stop_with_prepared_copy<'a>(harness: &'a Harness, name: &str) -> Cluster<'a> {
-    let mut cluster = start(harness, name, 3, true);
+#[test]
+fn a_member_that_starts_sidelined_is_repaired_while_the_quorum_needs_its_vote() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-needed", 3, true);
     [2, 1].into_iter().for_each(|at| cluster.stop(at, Stop::Term));
     damage(&cluster, 2);
     cluster.spawn(2, &[]);
-    assert!(log_line(&mut cluster, 2, "prepared a good copy").contains("the member m0"));
-    wait_for_log(&mut cluster, 2, RESTART_HELPS);
+    wait_for_log(&mut cluster, 2, "it still votes");
     cluster.ctl_until_success(0, &["put", "meanwhile", ""]);
-    assert_eq!(kept_files(&cluster, 2), 0);
-    [2, 0].into_iter().for_each(|at| cluster.stop(at, Stop::Kill));
-    cluster
-}
-
-#[test]
-fn a_prepared_copy_outlasts_a_start_without_repairs_and_serves_a_forced_cluster() {
-    let harness = Harness::find();
-    let mut cluster = stop_with_prepared_copy(&harness, "damage-last-copy");
-    cluster.spawn(2, &["--auto-repair-limit=0"]);
-    wait_for_metric(&cluster, 2, "mainstay_sidelined 1");
-    cluster.stop(2, Stop::Kill);
-    cluster.spawn(2, &["--force-new-cluster"]);
+    assert!(log_line(&mut cluster, 2, "repaired the data file").contains("the member m0"));
     assert_serves_the_value(&cluster, 2);
-}
-
-/// Storage that is away for a moment makes a good copy look damaged.
-#[test]
-fn a_prepared_copy_that_fails_its_check_is_set_aside_but_not_by_a_dry_run() {
-    let harness = Harness::find();
-    let mut cluster = stop_with_prepared_copy(&harness, "damage-failed-copy");
-    let copy = cluster.members[2].db().with_extension("prepared");
-    let broken = cluster.members[2].db().with_extension("prepared.broken");
-    let intact = fs::read(&copy).expect("a copy");
-    assert!(overwrite_copies(&copy, VALUE.as_bytes()) > 0);
-    let data_dir = format!("--data-dir={}", cluster.members[2].data().display());
-    let urls = format!("--initial-advertise-peer-urls={}", cluster.peer(2));
-    let list = cluster.initial(&cluster.all());
-    let dry_run = ["recover", "--dry-run", "--", "--name=m2", &data_dir, &urls, &list];
-    let (_, text) = run(&harness.mainstay, &dry_run);
-    assert!(text.contains("damaged too") && copy.exists(), "{text}");
-    cluster.spawn(2, &[]);
-    wait_for_metric(&cluster, 2, "mainstay_sidelined 1");
-    cluster.stop(2, Stop::Kill);
-    assert!(broken.exists() && !copy.exists());
-
-    // This is the way back that files.md describes.
-    fs::write(&broken, intact).expect("written");
-    let (_, text) = run(
-        &harness.mainstay,
-        &["utl", "inspect", &broken.display().to_string()],
-    );
-    assert!(text.to_lowercase().contains("keys"), "{text}");
-    fs::rename(broken, copy).expect("renamed");
-    (1..3).for_each(|at| cluster.spawn(at, &[]));
-    assert_serves_the_value(&cluster, 2);
-}
-
-#[test]
-fn a_running_member_copies_another_and_keeps_the_copy_for_its_next_start() {
-    let harness = Harness::find();
-    let mut cluster = stop_with_prepared_copy(&harness, "damage-running-copy");
-    (1..3).for_each(|at| cluster.spawn(at, &[]));
-    assert!(log_line(&mut cluster, 2, "repaired the data file").contains("it had prepared"));
-    assert_serves_the_value(&cluster, 2);
-    assert!(cluster.ctl(2, &["get", "meanwhile"]).contains("meanwhile"));
-    cluster.agree(&[1, 2]);
+    assert_has_not_restarted(&mut cluster, 2);
+    assert!(mainstay(&cluster, 2, "doctor").contains("has repaired its damaged data file"));
+    cluster.put(2, "afterwards");
+    cluster.restart(2, Stop::Kill);
+    cluster.agree(&[0, 2]);
+    assert_eq!(kept_files(&cluster, 2), 1);
 }
 
 #[test]
@@ -584,7 +517,7 @@ fn peer_urls_that_the_others_once_had_do_not_keep_them_from_being_sources() {
 }
 
 #[test]
-fn a_member_does_not_restart_into_a_changed_configuration_file() {
+fn a_repair_ignores_changes_to_the_configuration_file() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-config", 1, false);
     cluster.stop(0, Stop::Term);
@@ -600,9 +533,6 @@ fn a_member_does_not_restart_into_a_changed_configuration_file() {
     cluster.wait(0);
     fs::write(&path, "[unfinished").expect("written");
     damage(&cluster, 0);
-    wait_for_log(&mut cluster, 0, "--config-file has changed");
-    cluster.put(0, "meanwhile");
-    fs::write(&path, &settings).expect("written");
     wait_for_log(&mut cluster, 0, "repaired the data file");
     assert_serves_the_value(&cluster, 0);
 }
@@ -615,10 +545,12 @@ fn a_member_of_three_votes_before_it_spends_time_on_its_backups() {
     (0..3).for_each(|at| cluster.stop(at, Stop::Kill));
     damage(&cluster, 0);
     cluster.spawn(0, &[&target]);
-    wait_for_metric(&cluster, 0, "mainstay_sidelined 1");
+    assert!(log_line(&mut cluster, 0, "repaired the data file").contains("the backups"));
+    let log = cluster.server(0).log();
+    let (before, _) = log.split_once("repaired the data file").expect("that line");
+    assert!(before.contains("it still votes"));
     cluster.spawn(1, &[]);
-    cluster.ctl_until_success(1, &["put", "meanwhile", ""]);
-    assert_eq!(kept_files(&cluster, 0), 0);
+    assert_serves_the_value(&cluster, 0);
 }
 
 #[test]
@@ -728,7 +660,7 @@ fn an_empty_file_is_replaced_even_right_after_a_snapshot_from_the_leader() {
 }
 
 #[test]
-fn a_damaged_leader_rebuilds_the_snapshot_that_its_quorum_needs() {
+fn a_damaged_leader_repairs_itself_for_the_snapshot_that_its_quorum_needs() {
     let harness = Harness::find();
     let mut cluster = start_with_straggler(&harness, "damage-stuck");
     // The WAL has this large value, but not the defragmentation that frees its space.
@@ -742,8 +674,8 @@ fn a_damaged_leader_rebuilds_the_snapshot_that_its_quorum_needs() {
     damage(&cluster, 0);
     cluster.spawn(2, &[]);
     assert_serves_the_value(&cluster, 2);
-    let log = cluster.server(0).log();
-    assert!(log.contains("rebuilt the damaged data file") && !log.contains("stopping to repair"));
+    assert!(log_line(&mut cluster, 0, "repaired the data file").contains("its own WAL"));
+    assert_has_not_restarted(&mut cluster, 0);
     let bytes = cluster.status(2).expect("a status")["dbSize"].as_u64();
     assert!(bytes.is_some_and(|bytes| bytes < 1_000_000), "{bytes:?}");
 }
@@ -764,7 +696,6 @@ fn two_damaged_members_bring_the_third_up_to_date_from_their_backups() {
     leave_straggler_behind(&mut cluster, &[&target, "--backup-log-interval=1s", OFTEN]);
     for at in 0..2 {
         damage(&cluster, at);
-        wait_for_metric(&cluster, at, "mainstay_data_file_damaged 1");
     }
     cluster.spawn(2, &[]);
     assert_serves_the_value(&cluster, 2);
@@ -783,28 +714,12 @@ fn a_damaged_leader_gets_the_snapshot_that_its_quorum_needs_from_a_replica() {
     cluster.ctl_until_success(replica, &["get", "next14"]);
     cluster.stop(1, Stop::Kill);
     damage(&cluster, 0);
-    wait_for_metric(&cluster, 0, "mainstay_data_file_damaged 1");
+    wait_for_log(&mut cluster, 0, "the data file is damaged");
     cluster.spawn(2, &[]);
     cluster.ctl_until_success(0, &["put", "afterwards", ""]);
     assert_serves_the_value(&cluster, 2);
-    assert!(log_line(&mut cluster, 0, "prepared a good copy").contains("the member m3"));
-    assert!(!cluster.server(0).log().contains("stopping to repair"));
-}
-
-/// While nobody writes, a member that is cut off from its leader has every entry, but the quorum can't count on it.
-#[test]
-fn a_member_without_a_leader_tells_a_damaged_one_not_to_rely_on_it() {
-    let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-leaderless", 2, false);
-    let port = cluster.members[0].peer_port();
-    let wait_for = |text: &str| {
-        eventually(text, || {
-            page(port, "/mainstay/repair").contains(text).then_some(())
-        })
-    };
-    wait_for(r#""has_leader":true"#);
-    cluster.stop(1, Stop::Kill);
-    wait_for(r#""has_leader":false"#);
+    assert!(log_line(&mut cluster, 0, "repaired the data file").contains("the member m3"));
+    assert_has_not_restarted(&mut cluster, 0);
 }
 
 #[test]
@@ -821,7 +736,7 @@ fn a_member_is_no_source_for_another_cluster() {
 }
 
 #[test]
-fn a_member_of_three_restores_its_backups_before_it_stops() {
+fn a_running_member_turns_to_its_backups_if_the_others_are_damaged_too() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-prepared", 3, true);
     start_backups(&mut cluster, &[OFTEN]);
@@ -836,13 +751,12 @@ fn a_member_of_three_restores_its_backups_before_it_stops() {
         wait_for_metric(&cluster, at, "mainstay_data_file_damaged 1");
     }
     damage(&cluster, 0);
-    assert!(log_line(&mut cluster, 0, "prepared a good copy").contains("the backups"));
-    assert!(log_line(&mut cluster, 0, "repaired the data file").contains("it had prepared"));
+    assert!(log_line(&mut cluster, 0, "repaired the data file").contains("the backups"));
     assert_serves_the_value(&cluster, 0);
 }
 
 #[test]
-fn a_sidelined_voter_of_two_leaves_the_moment_of_its_repair_to_the_operator() {
+fn a_sidelined_voter_of_two_is_repaired_without_a_restart() {
     let harness = Harness::find();
     let mut cluster = start_beyond_repair(&harness, "damage-pair", 0);
     cluster.ctl_until_success(0, &["member", "remove", &cluster.id(2)]);
@@ -851,13 +765,15 @@ fn a_sidelined_voter_of_two_leaves_the_moment_of_its_repair_to_the_operator() {
     cluster.wait(0);
     damage(&cluster, 0);
     cluster.try_ctl(1, &["txn"], COLD_TXN);
-    wait_for_metric(&cluster, 0, "mainstay_sidelined 1");
-    wait_for_log(&mut cluster, 0, "the cluster would lose its quorum");
+    wait_for_log(&mut cluster, 0, "it still votes");
     cluster.ctl_until_success(1, &["put", "meanwhile", ""]);
-    assert!(!cluster.server(0).log().contains("stopping to repair"));
-    cluster.stop(0, Stop::Term);
-    cluster.spawn(0, &["--auto-repair-limit=1"]);
     assert!(cluster.ctl_until_success(0, &["get", "cold"]).contains(VALUE));
+    assert_eq!(
+        cluster.ctl(0, &["get", "outcome"]),
+        cluster.ctl(1, &["get", "outcome"])
+    );
+    assert_has_not_restarted(&mut cluster, 0);
+    cluster.agree(&[0, 1]);
 }
 
 #[test]
@@ -908,26 +824,49 @@ fn meet_another_history(name: &str, last_leader: usize) {
 }
 
 #[test]
-fn a_scrub_finds_damage_and_the_repair_waits_until_the_cluster_can_spare_the_member() {
+fn a_scrub_finds_damage_and_the_leader_keeps_its_office_and_its_leases_through_the_repair() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-scrub", 3, true);
-    cluster.stop(0, Stop::Term);
-    cluster.spawn(0, &[OFTEN]);
-    // A member wouldn't hand the leadership straight back, so it must not come from m2.
-    [1, 0].into_iter().for_each(|at| cluster.make_leader(at));
+    for (at, flags) in [(0, &[OFTEN][..]), (2, &[OFTEN, "--auto-repair-limit=0"])] {
+        cluster.stop(at, Stop::Term);
+        cluster.spawn(at, flags);
+        cluster.wait(at);
+    }
+    cluster.make_leader(0);
+    let grant = cluster.ctl(0, &["lease", "grant", "3600"]);
+    let lease = grant.split(' ').nth(1).expect("an ID");
+    let number = |cluster: &Cluster, args: &[&str], pointer: &str| {
+        let printed: serde_json::Value = serde_json::from_str(&cluster.ctl(0, args)).expect("JSON");
+        printed
+            .pointer(pointer)
+            .and_then(|it| it.as_u64())
+            .expect("a number")
+    };
+    let seconds_left =
+        |cluster: &Cluster| number(cluster, &["lease", "timetolive", lease, "-w=json"], "/ttl");
+    let term = |cluster: &Cluster| number(cluster, &["get", "next", "-w=json"], "/header/raft_term");
+    let first_term = term(&cluster);
+
+    // The repair has to wait for m1, because m2 is no source.
     cluster.stop(1, Stop::Term);
+    damage(&cluster, 2);
+    wait_for_metric(&cluster, 2, "mainstay_data_file_damaged 1");
     damage(&cluster, 0);
-    wait_for_log(&mut cluster, 0, "the cluster would lose its quorum");
+    wait_for_log(&mut cluster, 0, "the repair of the data file has to wait");
     assert!(mainstay(&cluster, 2, "status").contains("The data file of m0 is damaged"));
     let file = cluster.members[0].dir.join("again").display().to_string();
     assert!(!cluster.try_ctl(0, &["snapshot", "save", &file], "").0);
     cluster.ctl_until_success(2, &["put", "meanwhile", ""]);
-    let log = cluster.server(0).log();
-    assert!(!log.contains("stopping to repair") && !log.contains("damaged or disputed"));
+    let before = eventually("the lease has aged", || {
+        Some(seconds_left(&cluster)).filter(|left| *left < 3597)
+    });
+
     cluster.spawn(1, &[]);
     wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert!(seconds_left(&cluster) <= before);
     assert_serves_the_value(&cluster, 0);
-    cluster.agree(&cluster.all());
+    assert_eq!(term(&cluster), first_term);
+    cluster.agree(&[0, 1]);
 }
 
 #[test]
@@ -1287,7 +1226,7 @@ fn a_history_is_linearizable_while_one_member_after_another_is_damaged() {
 }
 
 #[test]
-fn the_restart_for_a_repair_does_not_force_a_new_cluster_again() {
+fn a_repair_does_not_force_a_new_cluster_again() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-forced", 1, false);
     cluster.stop(0, Stop::Term);
@@ -1444,9 +1383,6 @@ fn a_member_that_needs_a_damaged_page_for_an_entry_goes_on_voting() {
             },
         );
     }
-    wait_for_log(&mut cluster, 0, RESTART_HELPS);
-    cluster.stop(0, Stop::Term);
-    cluster.spawn(0, &["--auto-repair-limit=1"]);
     assert!(
         cluster
             .ctl_until_success(0, &["get", "outcome"])
@@ -1490,7 +1426,7 @@ fn a_sidelined_member_repairs_itself_if_no_other_member_can_serve() {
 #[test]
 fn a_snapshot_from_the_leader_does_not_overwrite_a_damaged_file() {
     let harness = Harness::find();
-    // Without a checkpoint, the member starts sidelined, and installs the snapshot during another start.
+    // Without a checkpoint, the member starts sidelined.
     for has_checkpoint in [true, false] {
         let mut cluster = start_beyond_repair(&harness, &format!("damage-kept-{has_checkpoint}"), 1);
         if has_checkpoint {
@@ -1503,6 +1439,7 @@ fn a_snapshot_from_the_leader_does_not_overwrite_a_damaged_file() {
         cluster.spawn(0, &[]);
         assert!(cluster.ctl_until_success(0, &["get", "cold"]).contains(VALUE));
         assert_eq!(kept_files(&cluster, 0), 1);
+        assert_has_not_restarted(&mut cluster, 0);
     }
 }
 

@@ -24,9 +24,6 @@ const FOLLOW_UPS: [&str; 2] = ["learner-ready", "peer-url"];
 /// How a piece of advice begins if the steps before it have said to stop all members.
 const STOP_ALL: &str = "stop all members; ";
 
-/// The advice to restart a member, for which there is no command.
-const RESTART: &str = "restart it to repair it";
-
 /// How the command ends that saves a stopped replica's data, after which a voter has to recover from that file.
 const SAVE_REPLICA: &str = "--save=replica.db";
 
@@ -171,10 +168,6 @@ impl Operator<'_> {
                     first = STOP_ALL;
                 } else if finding["check"] == "data-differs" && words.contains("runbooks/corruption.md") {
                     advice.extend(self.replace_minority());
-                } else if words.contains(RESTART) {
-                    let must_wait =
-                        |at: &usize| complaints(self.world, *at).contains("a restart would repair it");
-                    advice.extend(subject.filter(must_wait).map(|at| (at, RESTART.to_owned())));
                 } else if command.starts_with("systemctl status") {
                     advice.extend(self.read_log(place));
                 } else if words.starts_with("if you no longer need it")
@@ -214,10 +207,6 @@ impl Operator<'_> {
     /// Runs a command, and then the first new one that its output suggests. `depth` counts those.
     fn take(&mut self, (at, line): Advice, depth: usize) {
         *self.taken.entry((at, line.clone())).or_default() += 1;
-        if line == RESTART {
-            self.world.machines[at].kill();
-            return self.world.start(at);
-        }
         if let Some(line) = line.strip_prefix(STOP_ALL) {
             self.members.iter().for_each(|at| self.world.machines[*at].kill());
             self.take((at, line.to_owned()), depth);

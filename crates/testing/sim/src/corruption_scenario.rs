@@ -49,6 +49,10 @@ impl DiskHealth {
         matches!(self, DiskHealth::Lost(_))
     }
 
+    pub fn has_damaged_data_file(&self) -> bool {
+        matches!(self, DiskHealth::Damaged(damage) if damage.is_in_data_file)
+    }
+
     pub fn is_healthy(&self) -> bool {
         matches!(self, DiskHealth::Healthy)
     }
@@ -62,6 +66,7 @@ pub struct Damage {
     /// a crash may also have lost unsynced records.
     before: Option<WalContent>,
     undetectable: bool,
+    is_in_data_file: bool,
 }
 
 /// Whether the disk of a node may be damaged now: the damaged members must stay a minority.
@@ -182,6 +187,7 @@ pub(crate) fn record_damage(
         id,
         before,
         undetectable: corruption.undetectable,
+        is_in_data_file: corruption.path == sim.nodes[node_index].config.db_path(),
     }));
 }
 
@@ -237,16 +243,10 @@ pub(crate) fn end_failures(sim: &mut Simulation, node_index: usize) {
     if node.is_up() && matches!(node.health, DiskHealth::Failing(_)) {
         node.health = DiskHealth::Healthy;
     }
-    // A server restarts for its repair once a background job has met an unreadable page.
-    let knows_damage = |running: &crate::node::Running| running.member.views.peek().db.damage().is_some();
-    if node.health.is_healthy() && node.running.as_ref().is_some_and(knows_damage) {
-        let incarnation = node.incarnation;
-        sim.send_to_raft(node_index, incarnation, member::ToRaft::Stop);
-    }
 }
 
-/// Called at each tick. Like a server that waits for its turn, a member that knows of damage goes on for a few seconds.
-pub(crate) fn maybe_leave_for_repair(sim: &mut Simulation, node_index: usize) {
+/// Called at each tick. A member that knows of damage gets a copy after a while, unless somebody restarts it first.
+pub(crate) fn maybe_repair(sim: &mut Simulation, node_index: usize) {
     let node = &sim.nodes[node_index];
     let Some(running) = &node.running else { return };
     let Some(damage) = running.member.views.peek().db.damage() else {
@@ -255,13 +255,19 @@ pub(crate) fn maybe_leave_for_repair(sim: &mut Simulation, node_index: usize) {
     if running.member.shared.is_sidelined() {
         sim.trace.count(Counter::SidelinedTicks);
     }
-    if sim.rng.u8(..40) == 0 {
-        let reason = format!("{}: {damage}", node.config.db_path().display());
-        // After a read error, the page can be read again, sooner or later.
-        match matches!(node.health, DiskHealth::Damaged(_)) || !reason.contains("the disk can't read it") {
-            true => sim.member_failed(node_index, &reason),
-            false => sim.send_to_raft(node_index, node.incarnation, member::ToRaft::Stop),
+    match sim.rng.u8(..60) {
+        0 if matches!(node.health, DiskHealth::Damaged(_)) => {
+            sim.member_failed(
+                node_index,
+                &format!("{}: {damage}", node.config.db_path().display()),
+            );
         }
+        // Only a read error can explain that a member with a sound disk has found damage.
+        0..4 if node.health.is_healthy() && !damage.to_string().contains("the disk can't read it") => {
+            sim.fail(format!("m{node_index} finds damage on a sound disk: {damage}"));
+        }
+        0..4 => crate::self_repair::begin_while_running(sim, node_index),
+        _ => {}
     }
 }
 
@@ -281,6 +287,7 @@ pub(crate) fn before_crash(sim: &mut Simulation, node_index: usize, mode: Option
                     id,
                     before: Some(before),
                     undetectable: true,
+                    is_in_data_file: false,
                 })),
                 None => DiskHealth::Healthy,
             };

@@ -108,6 +108,8 @@ goals {
     SidelinedTicks => "ticks of members that were sidelined by damage",
     StartsRefusedForDamage => "members that refused to start from a damaged disk",
     DamagedMembersReplaced => "damaged members replaced",
+    SidelinedMembersBack => "sidelined members that serve again without a restart",
+    RepairsWhileRunning => "data files repaired without a restart",
     RepairsFromWal => "data files repaired from the WAL",
     RepairsFromMember => "data files repaired from another member",
     DamageHarmless => "damage without consequences",

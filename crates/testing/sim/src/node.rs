@@ -91,6 +91,8 @@ pub struct Queues {
     pub fatal: RefCell<Option<Fatal>>,
     /// Whether an orderly stop has finished.
     pub stopped: RefCell<bool>,
+    /// The result of installing a copy.
+    pub repaired: RefCell<Option<Result<(), String>>>,
 }
 
 impl Log for Queues {
@@ -136,6 +138,9 @@ impl Router for Queues {
     }
     fn fatal(&self, fatal: Fatal) {
         self.fatal.borrow_mut().get_or_insert(fatal);
+    }
+    fn repair_ended(&self, result: Result<(), String>) {
+        *self.repaired.borrow_mut() = Some(result);
     }
     fn stopped(&self) {
         *self.stopped.borrow_mut() = true;
@@ -188,6 +193,7 @@ pub struct Running {
     pub tokens_since: LogIndex,
     /// The entries that snapshots have replaced.
     pub skipped: Vec<std::ops::RangeInclusive<LogIndex>>,
+    pub installing: Option<crate::self_repair::Installing>,
 }
 
 /// The output of a front thread for a caller.
@@ -255,6 +261,7 @@ impl Running {
             catch_up_reads: 0,
             tokens_since,
             skipped: Vec::new(),
+            installing: None,
         })
     }
 

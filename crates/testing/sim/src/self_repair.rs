@@ -5,25 +5,96 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use disk::{Disk, Open};
+use member::{GoodCopy, ToApply};
 use recovery::Directories;
-use recovery::repair::{Obstacle, Repair, Sources, Witness, find_damage, offer};
+use recovery::repair::{Obstacle, Repair, Sources, Witness, copy_own_file, find_damage, offer};
 use state_machine::Member;
 use types::LogIndex;
 
 use crate::corruption_scenario::DiskHealth;
 use crate::coverage::Counter;
 use crate::faults;
+use crate::node::{Node, Running};
 use crate::simulation::{Event, Simulation};
 use crate::wal_checker::WalContent;
+
+/// A copy that a running member is installing.
+pub struct Installing {
+    path: PathBuf,
+    /// Whether the disk has no damage but that of the data file.
+    heals_disk: bool,
+}
+
+fn directories(node: &Node) -> Directories {
+    Directories {
+        disk: node.disk.shared(),
+        data: node.config.data_dir.clone(),
+        wal: node.config.wal_dir.clone(),
+    }
+}
+
+/// Gets a good copy for a running member that knows of damage, and has the member install it.
+pub(crate) fn begin_while_running(sim: &mut Simulation, node_index: usize) {
+    let node = &sim.nodes[node_index];
+    let Some(running) = node
+        .running
+        .as_ref()
+        .filter(|running| running.installing.is_none())
+    else {
+        return;
+    };
+    let (dirs, incarnation) = (directories(node), node.incarnation);
+    let rows = running.member.views.load().db.clone();
+    // On a disk without damage, the member has met a read error, and those pass.
+    let heals_disk = node.health.has_damaged_data_file();
+    let path = match heals_disk {
+        true => Repair::new(&dirs, usize::MAX, 0)
+            .and_then(|repair| repair.copy_for(rows, &mut Peers { sim, node_index }))
+            .map(|copy| copy.path),
+        false => copy_own_file(&dirs, &rows),
+    };
+    let (Ok(path), Some(running)) = (path, &mut sim.nodes[node_index].running) else {
+        return;
+    };
+    let copy = GoodCopy {
+        path: path.clone(),
+        is_own_file: !heals_disk,
+    };
+    running.installing = Some(Installing { path, heals_disk });
+    sim.trace.log(sim.now, format!("m{node_index} installs {copy:?}"));
+    sim.apply(node_index, incarnation, ToApply::Repair(copy));
+}
+
+/// Cleans up after [`begin_while_running`], if the member has reported the result. Returns whether it has a new file.
+pub(crate) fn end_while_running(sim: &mut Simulation, node_index: usize) -> bool {
+    let node = &mut sim.nodes[node_index];
+    let ended = |running: &mut Running| Some((running.queues.repaired.take()?, running.installing.take()?));
+    let Some((result, installing)) = node.running.as_mut().and_then(ended) else {
+        return false;
+    };
+    drop(node.disk.remove_file(&installing.path));
+    if result.is_ok() && installing.heals_disk {
+        node.health = DiskHealth::Healthy;
+    }
+    match &result {
+        Ok(()) => faults::report(
+            sim,
+            Counter::RepairsWhileRunning,
+            format!("m{node_index} is repaired"),
+        ),
+        // No simulated fault makes a member's data differ.
+        Err(reason) if reason.contains("leads to revision") => sim.fail(format!("m{node_index}: {reason}")),
+        Err(reason) => sim
+            .trace
+            .log(sim.now, format!("m{node_index} drops its copy: {reason}")),
+    }
+    result.is_ok()
+}
 
 /// Makes one attempt for a member whose process has ended. Returns `false` if it is left to the operator.
 pub(crate) fn attempt(sim: &mut Simulation, node_index: usize) -> bool {
     let node = &sim.nodes[node_index];
-    let dirs = Directories {
-        disk: node.disk.shared(),
-        data: node.config.data_dir.clone(),
-        wal: node.config.wal_dir.clone(),
-    };
+    let dirs = directories(node);
     // The operator doesn't wait for ever.
     if find_damage(&dirs).is_none() || sim.rng.u8(..8) == 0 {
         return false;
@@ -70,7 +141,7 @@ pub(crate) fn attempt(sim: &mut Simulation, node_index: usize) -> bool {
     }
 }
 
-pub(crate) fn is_source(running: &crate::node::Running) -> bool {
+pub(crate) fn is_source(running: &Running) -> bool {
     let member = &running.member;
     member.shared.why_no_source(&member.views.peek().db).is_none()
 }

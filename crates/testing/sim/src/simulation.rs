@@ -805,7 +805,7 @@ impl Simulation {
     // ---- turns
 
     pub(crate) fn tick(&mut self, node_index: usize, incarnation: u64) {
-        crate::corruption_scenario::maybe_leave_for_repair(self, node_index);
+        crate::corruption_scenario::maybe_repair(self, node_index);
         let node = &self.nodes[node_index];
         if node.incarnation != incarnation || !node.is_up() {
             return;
@@ -916,6 +916,7 @@ impl Simulation {
     pub(crate) fn process_output(&mut self, node_index: usize) {
         self.check_proposals(node_index);
         self.check_memory(node_index);
+        let is_repaired = crate::self_repair::end_while_running(self, node_index);
         let Some(running) = &mut self.nodes[node_index].running else {
             return;
         };
@@ -944,6 +945,10 @@ impl Simulation {
                 && let Some(running) = &mut self.nodes[node_index].running
             {
                 running.tokens_since = view.applied_index;
+            }
+            if line.msg == "this member serves data again" {
+                self.trace.count(Counter::SidelinedMembersBack);
+                self.snapshot_installed(node_index, view.applied_index);
             }
             if line.msg == "applied snapshot" {
                 for watcher in &mut self.watchers {
@@ -976,7 +981,7 @@ impl Simulation {
         }
         if !is_sidelined && self.flipped_node != Some(node_index) {
             let mut checked = self.check_state(node_index, &view);
-            if self.rng.u16(0..2000) == 0 {
+            if self.rng.u16(0..2000) == 0 || is_repaired {
                 checked = checked.and_then(|()| self.state_checker.check_content(id, &view));
             }
             match checked {

@@ -330,6 +330,14 @@ impl CommitSchedule {
         }
     }
 
+    /// Records that a commit has needed a damaged page. Its work waits for the first commit after the repair.
+    pub(super) fn failed(&mut self) {
+        if let SnapshotState::Committing(_) = self.snapshot {
+            self.snapshot = SnapshotState::Wanted;
+        }
+        self.waiting.append(&mut self.in_flight);
+    }
+
     /// Records whether the WAL stage managed to write the snapshot file. Returns when to check the versions again, and
     /// whether a graceful shutdown can now finish.
     pub(super) fn snapshot_saved(&mut self, index: LogIndex, saved: bool, now: Instant) -> (Instant, bool) {

@@ -129,7 +129,10 @@ impl ApplyStage {
                 self.file_is_full(&error, copy, router);
                 return Ok(());
             }
-            Err(error) => return Err(error.into()),
+            Err(error) => {
+                self.commits.failed();
+                return Err(error.into());
+            }
         }
         if self.commits.has_space() {
             log_space(router);

@@ -25,6 +25,7 @@ mod membership;
 mod proposals;
 mod quota_guard;
 mod readiness;
+mod repair;
 mod replica;
 mod replies;
 mod retention;
@@ -74,6 +75,8 @@ use journal::JournalProgress;
 use key_check::KeyCheck;
 use leader_requests::{PendingRequest, PendingRequests};
 use readiness::Readiness;
+pub(crate) use repair::LoadedCopy;
+use repair::Repair;
 use replica::Replica;
 use replies::{Held, Replies};
 use retention::Retention;
@@ -103,9 +106,11 @@ pub struct ApplyStage {
     /// snapshot from the leader replaces the store.
     views: mvcc::ViewSource,
     replica: Replica,
-    /// The index that the next committed entry must have. After a restart, raft may deliver entries again that the
-    /// store already contains.
-    next_index: LogIndex,
+    /// The entry after which the next committed one must follow. After a restart, raft may deliver entries again that the
+    /// store already contains, and the term is zero until the first has arrived.
+    last_entry: (LogIndex, Term),
+    /// The inputs that the current call of `handle` has yet to process.
+    inputs: VecDeque<ToApply>,
     leadership: Leadership,
     replies: Replies,
     proposals: InternalProposals,
@@ -125,6 +130,7 @@ pub struct ApplyStage {
     checkpoints: Checkpoints,
     alarms: AlarmChecks,
     installing: Installing,
+    repair: Option<Repair>,
     purge_at: Instant,
     /// The size of the entries that have been applied since the last purge.
     unpurged_bytes: u64,
@@ -181,7 +187,8 @@ impl ApplyStage {
                 &shared,
                 now,
             ),
-            next_index: shared.applied() + 1,
+            last_entry: (shared.applied(), Term::ZERO),
+            inputs: VecDeque::new(),
             views: parts.views,
             leadership: Leadership::default(),
             replies: Replies::new(shared.clone()),
@@ -206,6 +213,7 @@ impl ApplyStage {
             checkpoints: Checkpoints::new(parts.checkpoint),
             alarms,
             installing: Installing::Idle,
+            repair: None,
             // Purge old files right after startup. Otherwise a member that restarts frequently would never purge them.
             purge_at: now,
             unpurged_bytes: 0,
@@ -229,11 +237,11 @@ impl ApplyStage {
                 .excuse_delay(self.now, now, self.config.election_timeout());
         }
         self.now = now;
-        let inputs: VecDeque<ToApply> = inputs.drain(..).collect();
         if self.failed {
-            return;
+            return inputs.clear();
         }
-        if let Err(error) = self.handle_all(inputs, router) {
+        self.inputs.extend(inputs.drain(..));
+        if let Err(error) = self.handle_all(router) {
             let fatal = error.into_fatal(&self.shared.data_file);
             self.failed = true;
             router.log(LogLine::new(Level::Error, "failed to apply").with("error", fatal.reason.clone()));
@@ -241,16 +249,28 @@ impl ApplyStage {
         }
     }
 
-    fn handle_all(&mut self, inputs: VecDeque<ToApply>, router: &dyn Router) -> Result<(), ApplyError> {
-        for input in inputs {
-            match self.shared.is_sidelined() {
-                true => self.take_sidelined(input, router)?,
-                false => self
-                    .take(input, router)
-                    .or_else(|error| self.sideline_for(error, router))?,
+    fn handle_all(&mut self, router: &dyn Router) -> Result<(), ApplyError> {
+        loop {
+            while let Some(input) = self.inputs.pop_front() {
+                let taken = match self.unless_paused(input) {
+                    None => Ok(()),
+                    Some(input) if self.shared.is_sidelined() => self.take_sidelined(input, router),
+                    Some(input) => self.take(input, router),
+                };
+                taken.or_else(|error| self.sideline_for(error, router))?;
+            }
+            // A repair that fails here puts back the inputs that it has held.
+            self.step_repair(router);
+            if self.inputs.is_empty() {
+                break;
             }
         }
         if self.shared.is_sidelined() {
+            self.step_install(router);
+            return Ok(());
+        }
+        if self.is_paused() {
+            self.publish(router);
             return Ok(());
         }
         self.publish(router);
@@ -283,8 +303,11 @@ impl ApplyStage {
 
     /// When to call `handle` even if no message has come.
     pub fn next_wake(&self) -> Option<Instant> {
-        if self.failed || self.shared.is_sidelined() {
+        if self.failed {
             return None;
+        }
+        if self.shared.is_sidelined() || self.is_paused() {
+            return self.next_repair_wake();
         }
         if self.stopping {
             return self.commits.next_wake();
@@ -315,6 +338,7 @@ impl ApplyStage {
             self.readiness.next_wake(),
             self.defrag.next_wake(),
             self.alarms.next_wake(),
+            self.next_repair_wake(),
             self.compactor.as_ref().and_then(Compactor::next_wake),
         ];
         timers.into_iter().flatten().min()
@@ -362,9 +386,12 @@ impl ApplyStage {
                 JobResult::Checkpoint(done) => self.checkpoint_job_done(done, router)?,
                 JobResult::LimitsRefreshed(file) => self.retention.limits_file = Some(file),
                 JobResult::Installed(machine) => self.installed(machine, router)?,
+                JobResult::CopyAdvanced(copy) => self.copy_advanced(copy, router),
+                JobResult::Exchanged(machine) => self.exchanged(machine, router)?,
             },
             ToApply::SendSnapshot(message) => self.send_snapshot(message, router),
             ToApply::Install(snapshot) => self.install(snapshot, router),
+            ToApply::Repair(copy) => self.begin_repair(copy, router),
             ToApply::PeerVersions(others) => self.peer_versions(others, router),
             ToApply::PeerHash(answer) => {
                 self.peer_hash(&answer, router);
@@ -397,12 +424,12 @@ impl ApplyStage {
         // Check the order here as well. The state machine detects missing entries, but it would mistake a repeated
         // entry for the normal replay after a restart.
         invariant!(
-            entry.index == self.next_index,
+            entry.index == self.last_entry.0 + 1,
             "entries must be applied once and in order, but entry {} came instead of {}",
             entry.index,
-            self.next_index
+            self.last_entry.0 + 1
         );
-        self.next_index += 1;
+        self.last_entry = (entry.index, entry.term);
         let committed = committed(entry);
         self.choose_quota();
         let replica = &mut self.replica;
@@ -673,6 +700,9 @@ impl ApplyStage {
 
     /// Makes the applied entries visible, then sends the replies to them.
     fn publish(&mut self, router: &dyn Router) {
+        if self.shared.is_sidelined() {
+            return;
+        }
         let replica = &mut self.replica;
         if replica.unpublished > 0 {
             replica.unpublished = 0;

@@ -1,8 +1,8 @@
 //! The two slow passes over the data file. One adds the checksums that a file from etcd lacks. The other, the *scrub*,
 //! reads the file from the device about once a day, so that damage is found while there is still a good copy.
 //!
-//! Damage doesn't stop the member, because every read is verified anyway. We only tell the driver, which knows when the
-//! cluster can spare this member for a repair.
+//! Damage doesn't stop the member, because every read is verified anyway. We only tell the driver, which gets a
+//! good copy for the repair.
 
 use std::time::Duration;
 

@@ -2,13 +2,14 @@
 //!
 //! The member can't know the outcome of that entry, so it applies and serves no more data. But its cluster may depend on its
 //! vote, so it is only *sidelined*: Raft goes on, and we keep track of the members for it, in memory. Nothing is published or
-//! committed any more, so the data file stays at an entry from which a repair can continue the WAL.
+//! committed any more, so the data file stays at an entry from which a repair can continue the WAL. That repair, or a snapshot from
+//! the leader, brings the member back.
 
 use gocompat::log::{Level, LogLine};
 
-use super::{ApplyStage, Installing};
+use super::ApplyStage;
 use crate::convert::committed;
-use crate::error::{ApplyError, Fatal};
+use crate::error::ApplyError;
 use crate::message::{FrontendEvent, ToApply, ToRaft, ToWal};
 use crate::router::Router;
 use crate::shared::ClusterInfo;
@@ -22,15 +23,14 @@ impl ApplyStage {
         if !is_damage || self.shared.journal.is_some() {
             return Err(error);
         }
-        self.shared.set_sidelined();
-        self.announce_sidelining(router);
-        if self.stopping {
-            router.to_wal(ToWal::Stop);
+        if !self.shared.is_sidelined() {
+            self.shared.set_sidelined(true);
+            self.announce_sidelining(router);
+            if self.stopping {
+                router.to_wal(ToWal::Stop);
+            }
         }
-        match self.installing {
-            Installing::Idle => Ok(()),
-            _ => Err(self.snapshot_needs_restart()),
-        }
+        Ok(())
     }
 
     pub(crate) fn announce_sidelining(&mut self, router: &dyn Router) {
@@ -49,20 +49,32 @@ impl ApplyStage {
 
     pub(super) fn take_sidelined(&mut self, input: ToApply, router: &dyn Router) -> Result<(), ApplyError> {
         match input {
+            _ if self.stopping => {}
             ToApply::Committed(batch) => self.follow_members(batch.entries, router)?,
             ToApply::SendSnapshot(message) => router.to_raft(ToRaft::SnapshotSent {
                 id: message.to,
                 arrived: false,
             }),
-            ToApply::Install(_) if !self.stopping => return Err(self.snapshot_needs_restart()),
             ToApply::Stop => {
                 self.stopping = true;
                 router.to_wal(ToWal::Stop);
             }
             // The front threads have failed all their requests.
-            _ => {}
+            ToApply::Requests(_) => {}
+            // The work from before has to end, and we need to know the leader once we are back. No timer starts new work.
+            input => self.take(input, router)?,
         }
         Ok(())
+    }
+
+    /// Serves clients again, now that a sound store has been published.
+    pub(super) fn end_sidelining(&mut self, router: &dyn Router) {
+        self.shared.set_readable(self.config.serves_before_ready);
+        self.shared.set_sidelined(false);
+        router.log(LogLine::info("this member serves data again"));
+        if self.is_leader() && self.leadership.term == self.last_entry.1 {
+            self.begin_to_lead(router);
+        }
     }
 
     /// Applies the membership changes among `entries`, and lets Raft drop them all from its memory.
@@ -72,10 +84,12 @@ impl ApplyStage {
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
         for entry in entries {
-            let index = entry.index;
-            self.next_index = index + 1;
-            for effect in self.replica.machine.apply_to_members(&committed(entry))? {
-                self.take_effect(index, effect, router);
+            let entry = committed(entry);
+            self.last_entry = (entry.index, entry.term);
+            self.commits.entry_applied(entry.data.len());
+            self.replica.window.observe(entry.index, entry.kind, &entry.data);
+            for effect in self.replica.machine.apply_to_members(&entry)? {
+                self.take_effect(entry.index, effect, router);
             }
         }
         self.report_position(router);
@@ -89,13 +103,7 @@ impl ApplyStage {
                 .set_cluster_info(ClusterInfo::of(&replica.machine, replica.storage_version));
         }
         router.to_raft(ToRaft::Applied {
-            index: self.next_index - 1,
+            index: self.last_entry.0,
         });
-    }
-
-    /// A start installs the snapshot as a repair, which keeps the damaged file.
-    fn snapshot_needs_restart(&self) -> ApplyError {
-        let reason = "it is damaged, and the leader has sent a new one, which the next start installs";
-        Fatal::new(&self.shared.data_file, &reason).into()
     }
 }

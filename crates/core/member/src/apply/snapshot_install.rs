@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::version::Version;
 use disk::Disk;
 use failpoint::failpoint;
 use gocompat::human_bytes;
@@ -114,7 +115,7 @@ impl ApplyStage {
     }
 
     /// Whether a commit or a background job is still using the current data file.
-    fn is_file_in_use(&mut self) -> bool {
+    pub(super) fn is_file_in_use(&mut self) -> bool {
         self.replica.machine.store().is_committing()
             || self.defrag.is_stepping()
             || self.scrubbing.is_stepping()
@@ -209,7 +210,35 @@ impl ApplyStage {
             !self.is_file_in_use(),
             "all work on a data file must end before a snapshot replaces it"
         );
-        self.next_index = index + 1;
+        self.last_entry = (snapshot.index, snapshot.term);
+        self.replace_replica(*machine, VersionWindow::default(), storage_version, router);
+        router.job(find_free_pages(db, self.shared.clone()));
+        if self.commits.replaced(snapshot.index) {
+            log_space(router);
+        }
+        self.serve_new_file(router);
+        router.log(
+            LogLine::info("applied snapshot")
+                .with("current-snapshot-index", snapshot.index)
+                .with("current-applied-index", index)
+                .with("incoming-leader-snapshot-index", snapshot.index)
+                .with("incoming-leader-snapshot-term", snapshot.term),
+        );
+        router.to_raft(ToRaft::Installed { index });
+        router.to_wal(ToWal::Installed { index });
+        self.shared.counters.snapshots_applied_now.set(0);
+        self.shared.counters.snapshots_installed.add(1);
+        Ok(())
+    }
+
+    /// Goes on with a state that has entries whose effects this stage hasn't seen.
+    pub(super) fn replace_replica(
+        &mut self,
+        machine: Machine,
+        window: VersionWindow,
+        storage_version: Option<Version>,
+        router: &dyn Router,
+    ) {
         let auth_was_enabled = self.replica.auth_enabled;
         // Other tokens must stay, since a watch stream can't get a new one.
         let (old, new) = (self.replica.machine.auth(), machine.auth());
@@ -217,21 +246,40 @@ impl ApplyStage {
             self.shared.tokens.revoke(Some(user));
         }
         self.replica = Replica::new(
-            *machine,
-            VersionWindow::default(),
+            machine,
+            window,
             storage_version,
             &self.config,
             &self.shared,
             self.now,
         );
         router.measure(crate::Measure::Installed(self.position()));
+        self.log_auth_change(auth_was_enabled, router);
+        // Those entries may include the one that publishes this member.
+        if !self.readiness.has_caught_up {
+            self.publish_attributes(router);
+        }
+    }
+
+    /// Publishes the store of a new data file, and starts over with the work that concerns a file.
+    pub(super) fn serve_new_file(&mut self, router: &dyn Router) {
         self.checkpoints.replaced();
         self.quota_guard = Default::default();
         self.scrubbing = Scrubbing::new(&self.config, self.now);
-        self.restart_comparison(&db.snapshot());
-        router.job(find_free_pages(db, self.shared.clone()));
-        if self.commits.replaced(snapshot.index) {
-            log_space(router);
+        self.report_damage(router);
+        let rows = self.replica.machine.store().db().snapshot();
+        self.restart_comparison(&rows);
+        self.versions.check_at(self.now);
+        let machine = &mut self.replica.machine;
+        self.shared
+            .set_cluster_info(ClusterInfo::of(machine, self.replica.storage_version));
+        let view = machine.publish().view;
+        self.shared.set_applied(view.applied_index);
+        for front in 0..self.shared.fronts {
+            router.to_front(front, ToFront::Replaced { view: view.clone() });
+        }
+        if self.shared.is_sidelined() {
+            self.end_sidelining(router);
         }
         // Send the replies that were held back, since the new data file has what they were waiting for. The exception
         // is replies to a compaction, which keep waiting if the new store is still compacting too.
@@ -240,38 +288,6 @@ impl ApplyStage {
             |after| !(is_compacting && matches!(after, ReplyAfter::Compaction(_))),
             router,
         );
-        self.log_auth_change(auth_was_enabled, router);
-        self.publish_replaced(&snapshot, router);
-        self.versions.check_at(self.now);
-        // The snapshot may cover the entry that publishes this member, and then we would never see that entry applied.
-        if !self.readiness.has_caught_up {
-            self.publish_attributes(router);
-        }
-        Ok(())
-    }
-
-    fn publish_replaced(&mut self, snapshot: &raft::Snapshot, router: &dyn Router) {
-        let machine = &mut self.replica.machine;
-        self.shared
-            .set_cluster_info(ClusterInfo::of(machine, self.replica.storage_version));
-        let published = machine.publish();
-        self.shared.set_applied(snapshot.index);
-        for front in 0..self.shared.fronts {
-            let view = published.view.clone();
-            router.to_front(front, ToFront::Replaced { view });
-        }
-        router.log(
-            LogLine::info("applied snapshot")
-                .with("current-snapshot-index", snapshot.index)
-                .with("current-applied-index", machine.store().consistent().0)
-                .with("incoming-leader-snapshot-index", snapshot.index)
-                .with("incoming-leader-snapshot-term", snapshot.term),
-        );
-        let index = snapshot.index;
-        router.to_raft(ToRaft::Installed { index });
-        router.to_wal(ToWal::Installed { index });
-        self.shared.counters.snapshots_applied_now.set(0);
-        self.shared.counters.snapshots_installed.add(1);
     }
 }
 

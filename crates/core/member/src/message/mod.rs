@@ -223,6 +223,9 @@ pub enum ToApply {
     SendSnapshot(Box<raft::Message>),
     /// Install a snapshot from the leader. The WAL stage has already synced its record of the snapshot.
     Install(Box<raft::Snapshot>),
+    /// Replace the damaged data file with this copy. The stage answers with [`crate::Router::repair_ended`], and mustn't get
+    /// another copy until then.
+    Repair(GoodCopy),
     /// The versions reported by those other members that responded.
     PeerVersions(BTreeMap<MemberId, Version>),
     /// The leader has answered a request ([`ToPeer::LeaderRequest`]).
@@ -273,6 +276,16 @@ pub struct Leadership {
     pub(crate) leader: MemberId,
 }
 
+/// A checked and synced replacement for a damaged data file. It has this member's history, at least as far as the damaged
+/// file had it when the driver began to get the copy.
+#[derive(Clone, Debug)]
+pub struct GoodCopy {
+    /// A temporary file beside the data file. If the repair fails, the driver removes it.
+    pub path: std::path::PathBuf,
+    /// Whether it is a copy of the data file itself, whose damage has passed. That file then needn't be kept.
+    pub is_own_file: bool,
+}
+
 /// The result of a job of the apply stage.
 pub struct JobDone(pub(crate) JobResult);
 
@@ -289,6 +302,10 @@ pub(crate) enum JobResult {
     Checkpoint(CheckpointDone),
     /// The store was loaded from a snapshot that this member received.
     Installed(Result<Box<Machine>, crate::error::Error>),
+    /// The copy for a repair has been loaded, or has applied more entries.
+    CopyAdvanced(Result<Box<crate::apply::LoadedCopy>, String>),
+    /// That copy has become the data file.
+    Exchanged(Result<Box<Machine>, crate::error::Error>),
 }
 
 /// A slow pass over the data file.

@@ -268,9 +268,7 @@ impl Loaded {
         let recorded = crate::data_file_opening::recorded_doubts(disk, config)?;
         let was_outvoted = recorded.contains(&doubts::Doubt::Outvoted(identity.member_id));
         shared.set_outvoted(was_outvoted && config.first_data_check().is_some());
-        if is_sidelined {
-            shared.set_sidelined();
-        }
+        shared.set_sidelined(is_sidelined);
         crate::side_files::limits_file::load(&**disk, config, &shared)?;
         shared.journal = identity.journal;
         let storage_version = storage_version(&db, config)?;

@@ -144,6 +144,8 @@ pub struct Shared {
     void_entries: Mutex<Option<VoidEntries>>,
     /// The oldest entry that a follower needs from the WAL, or 0.
     follower_index: AtomicU64,
+    /// See [`Shared::hold_wal_for_repair`]. It is 0 without a repair.
+    repair_index: AtomicU64,
     fenced: AtomicBool,
     outvoted: AtomicBool,
     sidelined: AtomicBool,
@@ -274,6 +276,7 @@ impl Shared {
             held_bytes_max: AtomicU64::new(0),
             void_entries: Mutex::default(),
             follower_index: AtomicU64::new(0),
+            repair_index: AtomicU64::new(0),
             evicted: Vec::new(),
             fenced: AtomicBool::new(false),
             outvoted: AtomicBool::new(false),
@@ -395,7 +398,13 @@ impl Shared {
             .store(index.unwrap_or_default().0, Ordering::SeqCst);
     }
 
-    /// The number of WAL segments to keep for the log archive and for followers. Returns 0 if a disk is full, or if the
+    /// Keeps the WAL segments from this index on, for the copy that will replace a damaged data file.
+    pub fn hold_wal_for_repair(&self, index: Option<LogIndex>) {
+        self.repair_index
+            .store(index.unwrap_or_default().0, Ordering::SeqCst);
+    }
+
+    /// The number of WAL segments to keep for the log archive, for followers and for a repair. Returns 0 if a disk is full, or if the
     /// WAL's `free_bytes` may not last until the next purge, because a gap in the archive or an extra snapshot is better
     /// than refusing writes.
     pub(crate) fn needed_segments(
@@ -409,12 +418,10 @@ impl Shared {
             return 0;
         }
         let max = FOLLOWER_HOLD_BYTES_MIN.max(2 * data_file_bytes) / wal::SEGMENT_BYTES;
-        let for_follower = match self.follower_index.load(Ordering::SeqCst) {
-            0 => None,
-            index => Some(segments.since(LogIndex(index))),
-        };
-        let for_follower = for_follower.filter(|count| *count as u64 <= max);
-        self.held_segments(segments).max(for_follower.unwrap_or(0))
+        let holds = [&self.follower_index, &self.repair_index].map(|index| index.load(Ordering::SeqCst));
+        let counts =
+            (holds.into_iter().filter(|index| *index != 0)).map(|index| segments.since(LogIndex(index)));
+        (counts.filter(|count| *count as u64 <= max)).fold(self.held_segments(segments), usize::max)
     }
 
     /// The highest applied index, 0 before the first entry.
@@ -511,13 +518,13 @@ impl Shared {
     }
 
     /// Whether the member needs a damaged page in order to apply the log. It then only votes and stores entries, until
-    /// its next start.
+    /// it is repaired.
     pub fn is_sidelined(&self) -> bool {
         self.sidelined.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn set_sidelined(&self) {
-        self.sidelined.store(true, Ordering::SeqCst);
+    pub(crate) fn set_sidelined(&self, is_sidelined: bool) {
+        self.sidelined.store(is_sidelined, Ordering::SeqCst);
     }
 
     /// The error for clients if the member is sidelined or outvoted.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use api::error;
 use api::version::{MIN_CLUSTER_VERSION, ReleaseLine};
 use disk::{Disk, Open, RealDisk};
-use mvcc::{CompactionNext, EventBatch, Store, schema};
+use mvcc::{EventBatch, Store, schema};
 use serde::{Deserialize, Serialize};
 use state_machine::author::{Origin, Proposal};
 use state_machine::{Committed, Machine, OpKind};
@@ -126,7 +126,7 @@ impl Replayer {
             let store = self.machine.store();
             let pending = store.pending();
             if store.is_compacting() || pending.bytes > PENDING_BYTES_MAX || pending.ops > PENDING_OPS_MAX {
-                self.commit()?;
+                store.commit_and_compact()?;
             }
             Ok(events)
         };
@@ -224,26 +224,7 @@ impl Replayer {
             let migrated = schema::migrate(self.machine.store().backend(), from, to, ReleaseLine::default());
             migrated.map_err(|error| Error::Replay(error.to_string()))?;
         }
-        self.commit()?;
+        self.machine.store().commit_and_compact()?;
         Ok(self.machine.store().db().snapshot())
-    }
-
-    /// Commits all changes, and finishes all compactions.
-    fn commit(&mut self) -> Result<(), mvcc::Error> {
-        let store = self.machine.store();
-        loop {
-            if let Some(job) = store.take_commit(true) {
-                store.committed(job.run())?;
-                // Publish a new view, because the previous view pins the pages that this commit replaced.
-                store.publish();
-            }
-            if !store.is_compacting() {
-                return Ok(());
-            }
-            if let CompactionNext::Scan(mut scan) = store.compaction_next() {
-                scan.run()?;
-                store.compaction_scanned(*scan)?;
-            }
-        }
     }
 }

@@ -158,9 +158,9 @@ impl Directories {
         Ok(names.map(|name| dir.join(name)).filter(is_damaged).collect())
     }
 
-    /// Renames a file as etcd does with a damaged `.snap` file, so that the member ignores it.
-    pub fn set_aside(&self, file: &Path) -> Result<(), Error> {
-        self.rename(file, &wal::broken_path(&*self.disk, file)?)
+    /// Renames a damaged `.snap` file as etcd does, so that the member ignores it.
+    pub fn set_aside(&self, snapshot_file: &Path) -> Result<(), Error> {
+        self.rename(snapshot_file, &wal::broken_path(&*self.disk, snapshot_file)?)
     }
 
     /// Finds the newest intact data file that the member has received from a leader as a snapshot, provided that the

@@ -9,7 +9,7 @@
 //! [`Sources`]. docs/decisions/damage.md explains the design.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -33,6 +33,8 @@ use crate::replay::{self, Log};
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// How many empty entries, which prove nothing, we skip in search of a witness. Each election adds one.
 const EMPTY_ENTRIES_MAX: u64 = 32;
+/// A copy is synced after this many chunks of 64 KiB, because a WAL sync may have to wait for other files' unsynced data.
+const UNSYNCED_CHUNKS_MAX: usize = 32;
 
 /// Why a source, or the whole repair, is of no use. The text is a clause for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -93,16 +95,6 @@ pub struct Request {
 pub struct Status {
     /// The member that answers.
     pub member_id: MemberId,
-    /// Whether it knows of a leader.
-    pub has_leader: bool,
-    /// The last entry that it has synced to its WAL.
-    pub durable: LogIndex,
-    /// Whether it will go on storing entries. It won't if its disk is full, or if it is about to stop for its own repair.
-    pub accepts_entries: bool,
-    /// Whether it trusts its data enough to serve clients.
-    pub serves: bool,
-    /// The members to which it is connected.
-    pub connected: Vec<MemberId>,
     /// The size of its data file in bytes, if that may be copied for a repair.
     pub copy_bytes: Option<u64>,
     /// Whether it has asked for a copy of a data file, and is waiting for that.
@@ -139,9 +131,10 @@ pub struct Repaired {
 }
 
 /// A verified replacement for the damaged file, which isn't installed yet.
-pub(crate) struct GoodCopy {
+pub struct GoodCopy {
     /// See [`Repaired::source`].
     pub source: String,
+    /// A synced file beside the data file.
     pub path: PathBuf,
 }
 
@@ -168,8 +161,6 @@ pub(crate) struct Operator {
     pub accepts_loss: bool,
     /// The member's `--max-learners`.
     pub learners_max: usize,
-    /// Whether they only ask if a repair would work, so that no existing file may change.
-    pub is_trial: bool,
 }
 
 /// What a member with a damaged data file still knows.
@@ -230,11 +221,15 @@ pub fn is_intact(dirs: &Directories) -> bool {
     if !has_readable_pages(dirs) {
         return false;
     }
-    // The damage may be in the kernel's cache, where it would outlast any number of restarts.
+    evict_data_file(dirs);
+    find_damage(dirs).is_none()
+}
+
+/// The damage may be in the kernel's cache, where it would outlast any number of restarts.
+fn evict_data_file(dirs: &Directories) {
     if let Ok(file) = dirs.disk.open(&dirs.data_file(), disk::Open::Read) {
         file.advise(disk::Advice::Evict);
     }
-    find_damage(dirs).is_none()
 }
 
 fn has_readable_pages(dirs: &Directories) -> bool {
@@ -270,37 +265,30 @@ pub fn check_limit(dirs: &Directories, repairs_max: usize, unix_ms: u64) -> Resu
     Ok(())
 }
 
-/// Whether the member `own` may stop for a repair, given the `statuses` of the members that have answered.
-///
-/// A quorum of the other voters has to confirm that it has a leader and every entry up to `newest`. One of them must be able
-/// to lead it, so it has to serve clients and reach the rest. The exception is a cluster's only voter, which has to stop sooner
-/// or later.
-pub fn can_spare(
-    own: MemberId,
-    members: &[Member],
-    statuses: &BTreeMap<MemberId, Status>,
-    newest: LogIndex,
-) -> bool {
-    let voters = Vec::from_iter(members.iter().filter(|it| !it.is_learner).map(|it| it.id));
-    let is_fit = |it: &Status| it.has_leader && it.accepts_entries && it.durable >= newest;
-    let mut fit = statuses.clone();
-    fit.retain(|id, status| *id != own && voters.contains(id) && is_fit(status));
-    let could_lead = |status: &Status| {
-        let followers = fit.keys().filter(|id| status.connected.contains(id)).count();
-        status.serves && 1 + followers >= quorum::majority(voters.len())
+/// Copies `rows`, the data file of a running member, to a temporary file. This fails unless its damage has passed.
+pub fn copy_own_file(dirs: &Directories, rows: &bbolt::Snapshot) -> Result<PathBuf, Obstacle> {
+    let path = dirs.data_file().with_extension("tmp.copy");
+    let write = || {
+        let file = dirs.disk.open(&path, disk::Open::Truncate)?;
+        let mut offset = 0;
+        for (number, chunk) in (1..).zip(rows.stream().into_chunks()) {
+            let chunk = chunk?;
+            file.write_at(&chunk, offset)?;
+            offset += chunk.len() as u64;
+            if number % UNSYNCED_CHUNKS_MAX == 0 {
+                file.sync_data()?;
+            }
+        }
+        file.sync_all()
     };
-    fit.values().any(could_lead) || !voters.contains(&own) || voters.len() == 1
-}
-
-/// Where [`Repair::prepare_copy`] leaves its result. That may become the last good copy, so a repair never deletes it. If it
-/// fails a check, it gets a name that ends in `.broken`.
-pub fn prepared_copy(dirs: &Directories) -> PathBuf {
-    dirs.data_file().with_extension("prepared")
-}
-
-/// Whether there is a file at [`prepared_copy`].
-pub fn has_prepared_copy(dirs: &Directories) -> bool {
-    dirs.exists(&prepared_copy(dirs)).unwrap_or(false)
+    evict_data_file(dirs);
+    let obstacle = match write() {
+        Ok(()) if dirs.end_if_intact(&path).is_some() => return Ok(path),
+        Ok(()) => Obstacle::passing("the copy is damaged too"),
+        Err(error) => Obstacle::Passing(error.to_string()),
+    };
+    discard(dirs, &path);
+    Err(obstacle.of("its own data file"))
 }
 
 /// The answer of a healthy member, whose data file is `rows`, to one that has committed the entries up to `index`.
@@ -409,9 +397,9 @@ pub(crate) fn install(
     dirs.replace_data_file(&base, reason, unix_ms)
 }
 
-/// Removes a copy after a trial, unless it is a received snapshot or a prepared copy, which were there before.
+/// Removes a copy after a trial, unless it is a received snapshot, which was there before.
 pub(crate) fn discard(dirs: &Directories, copy: &Path) {
-    if !copy.to_string_lossy().ends_with(".snap.db") && copy != prepared_copy(dirs) {
+    if !copy.to_string_lossy().ends_with(".snap.db") {
         drop(dirs.disk.remove_file(copy));
     }
 }
@@ -476,63 +464,18 @@ impl<'a> Repair<'a> {
         })
     }
 
-    /// Gets a replacement for the data file `rows` of a running member, and leaves it at [`prepared_copy`], so that the member
-    /// only has to stop briefly. `rows` must be no newer than this `Repair`.
-    ///
-    /// Returns where the data has come from, or `None` if an earlier copy only had to be brought up to date.
-    pub fn prepare_copy(
+    /// Gets a replacement for `rows`, the data file of a running member, which installs the copy itself. `rows` must be no
+    /// newer than this `Repair`.
+    pub fn copy_for(
         mut self,
+        rows: bbolt::Snapshot,
         sources: &mut dyn Sources,
-        rows: &bbolt::Snapshot,
-        is_serving: bool,
-    ) -> Result<Option<String>, Obstacle> {
-        self.live = Some(rows.clone());
-        // The whole cluster would wait for the target, which `check_wal_end` may need.
-        if is_serving && self.is_only_voter() {
-            sources
-                .newest_backup(LogIndex::MAX)
-                .map_err(|obstacle| obstacle.of("backups"))?;
-        }
-        let GoodCopy { source, path } = self.first_good_copy(sources)?;
-        let prepared = prepared_copy(self.dirs);
-        if path == prepared {
-            return Ok(None);
-        }
-        (self.dirs.rename(&path, &prepared)).inspect_err(|_| self.remove(&path))?;
-        Ok(Some(source))
+    ) -> Result<GoodCopy, Obstacle> {
+        self.live = Some(rows);
+        self.first_good_copy(sources)
     }
 
-    /// Rebuilds the data file `rows` of a running member from its prepared copy, its WAL or the backups, to be sent as a snapshot.
-    /// The result ends with the same entry as `rows`, which must be no newer than this `Repair`. It is checked like the
-    /// copy for a repair. A new file has no name, so its space is free again once the result is dropped.
-    pub fn rebuild_snapshot(
-        mut self,
-        sources: &mut dyn Sources,
-        rows: &bbolt::Snapshot,
-    ) -> Result<bbolt::Snapshot, Obstacle> {
-        let end = schema::consistent_index(rows).map_err(Error::from)?;
-        self.live = Some(rows.clone());
-        // The backups may have gone on since, and a restore mustn't go beyond `rows`.
-        self.committed = end;
-        let prepared = prepared_copy(self.dirs);
-        let is_behind = end_of(self.dirs, &prepared).is_ok_and(|its_end| its_end <= end);
-        let path = match is_behind && self.prepare(&prepared, Checksums::Optional).is_ok() {
-            true => prepared,
-            false => (self.replay_everything())
-                .or_else(|in_wal| self.restore_as_last_resort(sources, vec![in_wal]))?,
-        };
-        let opened = self.dirs.open_read_only(&path);
-        discard(self.dirs, &path);
-        let copy = opened.map_err(Error::from)?.snapshot();
-        match replay::applied_in(&copy) == Some(end.0) {
-            true => Ok(copy),
-            false => Err(Obstacle::passing(
-                "the copy ends with another entry than the data file",
-            )),
-        }
-    }
-
-    /// Replaces the data file of the stopped member from the first source that works: its prepared copy, a snapshot
+    /// Replaces the data file of the stopped member from the first source that works: a snapshot
     /// that it has received, its WAL, another member, or the backups. It is safe to crash at any point, and to try again.
     pub fn run(self, sources: &mut dyn Sources, unix_ms: u64) -> Result<Repaired, Obstacle> {
         let dirs = self.dirs;
@@ -592,20 +535,6 @@ impl<'a> Repair<'a> {
 
     fn first_good_copy(&mut self, sources: &mut dyn Sources) -> Result<GoodCopy, Obstacle> {
         let mut obstacles = Vec::new();
-        if has_prepared_copy(self.dirs) {
-            let source = "the copy that it had prepared";
-            let copy = prepared_copy(self.dirs);
-            let adopted = match self.operator.is_some_and(|operator| operator.is_trial) {
-                true => (self.verify(&copy, Checksums::Optional)).and_then(|_| self.join_to_wal(&copy)),
-                false => self.adopt(&copy, Checksums::Optional),
-            };
-            match adopted {
-                Ok(path) => return Ok(GoodCopy::new(source, &path)),
-                // A running member has to see whether its disk has room before it makes another copy.
-                Err(obstacle) if self.live.is_some() => return Err(obstacle.of(source)),
-                Err(obstacle) => obstacles.push(obstacle.of(source)),
-            }
-        }
         // A running member installs its snapshots in another way.
         if self.live.is_none()
             && let Some(path) = self.dirs.received_base()?
@@ -688,8 +617,9 @@ impl<'a> Repair<'a> {
 
     /// Restores the backups up to a witness in our WAL, which proves that they are of our own history.
     fn restore(&self, sources: &mut dyn Sources) -> Result<PathBuf, Obstacle> {
-        // Other voters go on archiving while we are away. For the only voter, newer entries are writes that it has lost.
-        if self.is_only_voter() && sources.newest_backup(LogIndex::MAX)? > Some(self.last.0) {
+        // The archive goes on while any voter is running. If none is, newer entries are writes that we have lost.
+        let is_archive_idle = self.is_only_voter() && self.live.is_none();
+        if is_archive_idle && sources.newest_backup(LogIndex::MAX)? > Some(self.last.0) {
             return Err(Obstacle::lasting("the WAL doesn't continue them"));
         }
         // The cluster may have replaced our entries beyond the commit index, so we first look for a committed witness.
@@ -770,11 +700,11 @@ impl<'a> Repair<'a> {
         Ok(fits && witness(&self.dirs.disk, &self.dirs.wal_dir(), self.committed, commit)?.is_none())
     }
 
-    /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is [rejected](Repair::reject).
+    /// Verifies a copy, and brings it as far as the damaged file. A copy that fails is removed.
     fn prepare(&self, copy: &Path, checksums: Checksums) -> Result<(), Obstacle> {
         self.verify(copy, checksums)
             .and_then(|end| self.catch_up(copy, end))
-            .inspect_err(|obstacle| self.reject(copy, obstacle))
+            .inspect_err(|_| self.remove(copy))
     }
 
     /// Reads every page of a copy, and returns its last entry.
@@ -814,11 +744,10 @@ impl<'a> Repair<'a> {
         }
     }
 
-    /// Verifies a copy, makes it one that the WAL continues, and returns its new path. A copy that fails is rejected.
+    /// Verifies a copy, makes it one that the WAL continues, and returns its new path. A copy that fails is removed.
     fn adopt(&self, copy: &Path, checksums: Checksums) -> Result<PathBuf, Obstacle> {
         self.prepare(copy, checksums)?;
-        self.join_to_wal(copy)
-            .inspect_err(|obstacle| self.reject(copy, obstacle))
+        self.join_to_wal(copy).inspect_err(|_| self.remove(copy))
     }
 
     fn join_to_wal(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
@@ -830,7 +759,7 @@ impl<'a> Repair<'a> {
         if index <= self.commit_index() {
             return Err(Obstacle::lasting("our WAL doesn't continue its copy"));
         }
-        // The WAL of a running member is in use, and will probably have caught up by the time that it stops.
+        // A running member only installs the copy once it has caught up with it.
         if self.live.is_some() {
             return Ok(copy.to_owned());
         }
@@ -843,16 +772,6 @@ impl<'a> Repair<'a> {
         let (wal, recovered) = opened.map_err(Error::from)?;
         receive(self.dirs, copy, wal, recovered.hard_state)?;
         Ok(snapfile::db_path(&disk::parent(copy), index))
-    }
-
-    /// Removes a new copy that has failed, since its source is still there. The source of the prepared copy may be gone, so
-    /// that one is only set aside, or stays where it is if it may work another time.
-    fn reject(&self, copy: &Path, obstacle: &Obstacle) {
-        if copy != prepared_copy(self.dirs) {
-            self.remove(copy);
-        } else if !obstacle.is_passing() {
-            drop(self.dirs.set_aside(copy));
-        }
     }
 
     /// Removes a copy that we don't need, if it exists.
@@ -944,84 +863,5 @@ fn no_source(obstacles: &[Obstacle]) -> Obstacle {
         Obstacle::Passing(text)
     } else {
         Obstacle::Lasting(text)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const NEWEST: LogIndex = LogIndex(9);
-
-    fn fit(id: u64) -> (u64, Status) {
-        let status = Status {
-            member_id: MemberId(id),
-            has_leader: true,
-            durable: NEWEST,
-            accepts_entries: true,
-            serves: true,
-            connected: (1..=5).filter(|other| *other != id).map(MemberId).collect(),
-            copy_bytes: None,
-            awaits_copy: false,
-        };
-        (id, status)
-    }
-
-    /// Whether member 1 may stop.
-    fn may_stop(voters: &[u64], learners: &[u64], statuses: impl IntoIterator<Item = (u64, Status)>) -> bool {
-        let members = Vec::from_iter(voters.iter().chain(learners).map(|id| Member {
-            id: MemberId(*id),
-            is_learner: learners.contains(id),
-            ..Member::default()
-        }));
-        let statuses = statuses.into_iter().map(|(id, status)| (MemberId(id), status));
-        can_spare(MemberId(1), &members, &statuses.collect(), NEWEST)
-    }
-
-    #[test]
-    fn a_member_only_leaves_a_cluster_that_keeps_its_quorum() {
-        // Each row has the voters, the learners, the members that answer and the result.
-        type Ids = &'static [u64];
-        let table: [(Ids, Ids, Ids, bool); 7] = [
-            (&[1], &[2], &[], true),
-            (&[1, 2], &[], &[2], false),
-            (&[1, 2, 3], &[], &[2, 3], true),
-            (&[1, 2, 3], &[4], &[1, 2, 4], false),
-            (&[1, 2, 3, 4, 5], &[], &[2, 3, 4], true),
-            (&[1, 2, 3, 4], &[], &[2, 3], false),
-            (&[2, 3], &[1], &[], true),
-        ];
-        for (voters, learners, running, expected) in table {
-            let statuses = running.iter().copied().map(fit);
-            assert_eq!(
-                may_stop(voters, learners, statuses),
-                expected,
-                "{voters:?} {running:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn the_remaining_quorum_has_to_be_able_to_take_writes() {
-        // Each row has a fault, and says whether member 1 may stop if only member 2 has it. It never may if member 3 has it too.
-        type Fault = fn(&mut Status);
-        let table: [(Fault, bool); 5] = [
-            (|status| status.has_leader = false, false),
-            (|status| status.durable = NEWEST - 1, false),
-            (|status| status.accepts_entries = false, false),
-            (|status| status.serves = false, true),
-            (|status| status.connected = vec![MemberId(1)], true),
-        ];
-        for (fault, expected) in table {
-            let mut statuses = [fit(2), fit(3)];
-            for (at, expected) in [(0, expected), (1, false)] {
-                fault(&mut statuses[at].1);
-                assert_eq!(
-                    may_stop(&[1, 2, 3], &[], statuses.clone()),
-                    expected,
-                    "{statuses:?}"
-                );
-            }
-        }
     }
 }

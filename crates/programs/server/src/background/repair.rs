@@ -1,7 +1,7 @@
 //! The sockets and threads around `recovery::repair`, with which a member replaces its damaged data file.
 //!
-//! A running member that finds damage prepares a good copy, and executes its program anew as soon as [`wait_for_turn`] allows.
-//! The start then installs the copy. Until then, the member rebuilds the snapshots that it has to send.
+//! A running member that finds damage gets a good copy in [`begin`], and installs it without stopping. A member that can't
+//! run on its data file is [`Stopped`] until it has a copy. The member of a journal restarts, and loads its copy from there.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -17,14 +17,14 @@ use doubts::Doubt;
 use gocompat::log::LogLine;
 use listener::{Listener, ListenerKind};
 use logging::Log;
-use member::{Availability, Router, SnapshotTransfer, ToPeer};
+use member::{Availability, GoodCopy};
 use mutex::lock;
 use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
 use recovery::repair::{
-    Obstacle, Repair, Request, Sources, Status, Witness, can_spare, check_limit, find_damage,
-    has_prepared_copy, is_intact, newest_backup, prepared_copy, restore_backup,
+    Obstacle, Repair, Request, Sources, Witness, check_limit, copy_own_file, find_damage, is_intact,
+    newest_backup, restore_backup,
 };
 use state_machine::Member;
 use types::{LogIndex, MemberId};
@@ -47,35 +47,30 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const START_EXTENSION: Duration = PAUSE_MAX.saturating_mul(4);
 /// How much of another member's response we look at, since it may end up in our log.
 const RESPONSE_CHARS_MAX: usize = 200;
-/// A cluster that has served nobody for this long has nothing to lose, and may be waiting for our repair.
-const STUCK_AFTER: Duration = Duration::from_secs(10);
+/// A running member tries more often, because the quorum may begin to need its snapshot at any moment.
+const RUNNING_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long a running member waits at most before it downloads backups again that have failed it. The pause grows quickly.
 const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// How long a member stays in its cluster after it has left for a repair in vain.
+/// How long the member of a journal keeps running after it has restarted for a repair in vain.
 const REST: Duration = Duration::from_secs(60);
-/// A voter that takes longer than this to sync an entry would slow down every write while the quorum depends on it.
-const SYNC_MAX: Duration = Duration::from_millis(250);
 /// Members that give their status within this time are asked for a copy first.
 const PROMPT_ANSWER: Duration = Duration::from_millis(500);
-/// A prepared copy is brought up to date this often, so that the WAL keeps reaching back to it.
-const REFRESH_EVERY: Duration = Duration::from_secs(60);
 /// How many pages we read at a time to see whether the damage has gone.
 const RECHECK_PAGES: u64 = 256;
+
+const REPAIRED: &str = "repaired the data file; check this machine's disk";
+const READS_AGAIN: &str = "the data file can be read again; check this machine's disk";
 
 /// The damage that the previous process has found, if it is still there.
 pub fn recorded_damage(dirs: &Directories) -> Option<String> {
     // We can ignore an error here, because opening the member reports it.
     let recorded = doubts::read(&*dirs.disk, &dirs.data).ok()?;
-    // The record may be missing because the disk was full, and a start that overlooked the damage would delete the copy.
-    if !recorded.contains(&Doubt::DamagedPage) && !has_prepared_copy(dirs) {
-        return None;
-    }
+    recorded.get(&Doubt::DamagedPage)?;
     find_damage(dirs)
 }
 
 /// Cleans up once the data file is sound. If this fails, the next start merely checks that file once more.
 pub fn forget_damage(dirs: &Directories) {
-    drop(dirs.disk.remove_file(&prepared_copy(dirs)));
     let is_damage = |doubt: &Doubt| *doubt == Doubt::DamagedPage;
     drop(doubts::remove(&*dirs.disk, &dirs.data, is_damage));
 }
@@ -93,8 +88,8 @@ pub enum Outcome {
 /// A member that isn't open yet.
 pub struct Stopped<'a> {
     pub repairs_max: usize,
-    /// Whether the previous process has stopped in order to repair the file.
-    pub has_turn: bool,
+    /// Whether the previous process couldn't go on with this file, so that starting with it would be in vain.
+    pub has_failed: bool,
     pub config: &'a member::Config,
     pub dirs: &'a Directories,
     pub backups: Option<&'a backup::Settings>,
@@ -121,15 +116,14 @@ impl Stopped<'_> {
             .filter(|listener| listener.kind != ListenerKind::Peer);
         let _stand_in = StandIn::start(clients, inbox.clone(), log)?;
         let mut others = Others::new(self.dialer, self.dirs, self.backups, Asker::Stopped(&inbox));
-        others.answers_by = began.checked_add(patience).filter(|_| !self.has_turn);
+        others.answers_by = began.checked_add(patience).filter(|_| !self.has_failed);
         let damaged = self.dirs.disk.open(&path, Open::Read).ok();
         let is_replaced = || {
             damaged
                 .as_ref()
                 .is_some_and(|file| matches!(file.is_at(&path), Ok(false)))
         };
-        // A process that has stopped without a copy couldn't go on, so starting with the same file would be in vain.
-        let may_start = patience < Duration::MAX && (!self.has_turn || has_prepared_copy(self.dirs));
+        let may_start = patience < Duration::MAX && !self.has_failed;
         let mut transport = None;
         let mut reasons = auto_cluster::Reasons::new();
         // Other processes may use the files between our attempts, and `mainstay repair` may well be one of them.
@@ -145,7 +139,7 @@ impl Stopped<'_> {
             }
             match attempt.and_then(|repair| repair.run(&mut others, unix_ms())) {
                 Ok(repaired) => {
-                    log.warn("repaired the data file; check this machine's disk")
+                    log.warn(REPAIRED)
                         .text("source", &repaired.source)
                         .show("damaged-file", repaired.kept.unwrap_or_default().display())
                         .span("took", began.elapsed())
@@ -153,8 +147,7 @@ impl Stopped<'_> {
                     break;
                 }
                 Err(_) if is_intact(self.dirs) => {
-                    log.warn("the data file can be read again; check this machine's disk")
-                        .emit();
+                    log.warn(READS_AGAIN).emit();
                     return Ok(Outcome::Kept);
                 }
                 Err(Obstacle::Lasting(reason)) => {
@@ -235,99 +228,104 @@ fn pause(began: Instant) -> Duration {
     (began.elapsed() / 4).clamp(PAUSE_MIN, PAUSE_MAX) + jitter
 }
 
-/// Prepares a good copy for a running member that knows of damage, waits until the member can stop, and then sends
-/// [`Event::MayRepair`]. Gives up if a snapshot from the leader replaces the data file first. With `must_rest`, it
-/// begins with a pause.
-pub fn wait_for_turn(
+/// Starts a thread that keeps trying to repair the data file of a running member, until that file has been replaced. For the
+/// member of a journal, it sends [`Event::MayRepair`] instead, and begins with a pause if it `must_rest`.
+pub fn begin(
     common: &Arc<Common>,
     backups: Option<backup::Settings>,
     must_rest: bool,
     events: Sender<Event>,
     log: &Log,
 ) {
-    static WAITING: Mutex<()> = Mutex::new(());
+    static TURN: Mutex<()> = Mutex::new(());
     let common = common.clone();
     let thread_log = log.clone();
-    let wait = move || {
-        let _alone = lock(&WAITING);
-        let began = Instant::now();
+    let repair = move || {
+        let (_alone, log) = (lock(&TURN), &thread_log);
         let dirs = auto_cluster::directories(&common.config, &disk::RealDisk::shared());
         drop(doubts::add(&*dirs.disk, &dirs.data, Doubt::DamagedPage));
         if common.config.auto_repair_limit == 0 {
-            let line = thread_log.error("this member can't repair itself");
+            let line = log.error("this member can't repair itself");
             return line.text("reason", "--auto-repair-limit is 0").emit();
         }
-        if must_rest {
-            std::thread::sleep(REST);
+        if common.shared.journal.is_some() {
+            if must_rest {
+                std::thread::sleep(REST);
+            }
+            retry_while_damaged(&common, log, || check_restart(&common, &dirs));
+            return drop(events.send(Event::MayRepair));
         }
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref(), Asker::Running(&common));
         others.cluster_id = common.shared.cluster_id;
         others.member_id = common.shared.member_id;
-        let mut reasons = auto_cluster::Reasons::new();
-        let mut snapshot_reasons = auto_cluster::Reasons::new();
-        let mut outage = None;
-        let mut owes_snapshot = false;
-        while common.views.load().db.damage().is_some() {
-            outage = Outage::follow(outage, &common);
-            let long_outage = outage.filter(|outage| outage.since.elapsed() > STUCK_AFTER);
-            let asked = Instant::now();
-            let leaving = check_leaving(&common, &mut others, long_outage, owes_snapshot, &thread_log);
-            let Err(obstacle) = leaving else {
-                return drop(events.send(Event::MayRepair));
-            };
-            let text = "the repair of the data file has to wait";
-            reasons.report(text, &obstacle.to_string(), &thread_log);
-            // The cluster may get stuck at any moment.
-            let backoff = pause(began).min(STUCK_AFTER / 2);
-            let Some(transfer) = (common.driver).intercept_damaged_snapshot(backoff.max(cooldown(asked)))
-            else {
-                continue;
-            };
-            let intercepted = Instant::now();
-            let rebuilt = send_rebuilt(&common, &mut others, transfer, &thread_log);
-            owes_snapshot = rebuilt.is_err();
-            if let Err(obstacle) = rebuilt {
-                let text = "can't rebuild the damaged data file for a snapshot";
-                snapshot_reasons.report(text, &obstacle.to_string(), &thread_log);
-            }
-            std::thread::sleep(cooldown(intercepted));
-        }
+        retry_while_damaged(&common, log, || repair_running(&common, &mut others, log));
         forget_damage(&dirs);
     };
-    if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(wait) {
+    if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(repair) {
         log.error("this member can't repair itself").error(error).emit();
     }
 }
 
-/// How long to rest after work that was started at `began`. It may have replayed the WAL, and must not keep a core busy.
-fn cooldown(began: Instant) -> Duration {
-    began.elapsed().min(PAUSE_MAX) * 2
+/// Repeats `attempt` until it succeeds, or until a snapshot from the leader has replaced the data file.
+fn retry_while_damaged(common: &Common, log: &Log, mut attempt: impl FnMut() -> Result<(), Obstacle>) {
+    let began = Instant::now();
+    let mut reasons = auto_cluster::Reasons::new();
+    let is_damaged = || common.views.load().db.damage().is_some();
+    while is_damaged() {
+        let attempted = Instant::now();
+        let Some(obstacle) = attempt().err().filter(|_| is_damaged()) else {
+            return;
+        };
+        reasons.report(
+            "the repair of the data file has to wait",
+            &obstacle.to_string(),
+            log,
+        );
+        // The attempt may have replayed the WAL, and must not keep a core busy.
+        let cooldown = attempted.elapsed().min(PAUSE_MAX) * 2;
+        std::thread::sleep(pause(began).min(RUNNING_PAUSE_MAX).max(cooldown));
+    }
 }
 
-/// Sends a good copy instead of the damaged data file in `transfer`. The receiver may be the voter that this member's
-/// repair is waiting for. Without a good copy, we try the file itself, since a write may have replaced the bad page.
-fn send_rebuilt(
-    common: &Common,
-    sources: &mut Others<'_>,
-    mut transfer: Box<SnapshotTransfer>,
-    log: &Log,
-) -> Result<(), Obstacle> {
-    let began = Instant::now();
-    let rebuilt = check_room(common, u64::from(!has_prepared_copy(sources.dirs)), 0)
-        .and_then(|()| Repair::new(sources.dirs, common.config.auto_repair_limit, unix_ms()))
-        .and_then(|repair| repair.rebuild_snapshot(sources, &transfer.db));
-    let result = rebuilt.map(|copy| {
-        transfer.db = copy;
-        sources.forget_trials();
-        log.info("rebuilt the damaged data file for a snapshot")
-            .span("took", began.elapsed())
-            .emit();
+/// Gets a good copy, and has the member install it.
+fn repair_running(common: &Common, others: &mut Others<'_>, log: &Log) -> Result<(), Obstacle> {
+    let (shared, dirs, began) = (&common.shared, others.dirs, Instant::now());
+    // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
+    let is_urgent =
+        common.driver.has_sent_damaged_file.swap(false, Ordering::SeqCst) || shared.is_sidelined();
+    check_room(
+        common,
+        if is_urgent { 1 } else { 2 },
+        largest_source(common).unwrap_or(0),
+    )?;
+    let rows = common.views.load().db.clone();
+    shared.hold_wal_for_repair(mvcc::schema::consistent_index(&rows).ok().map(|(index, _)| index));
+    let found = Repair::new(dirs, common.config.auto_repair_limit, unix_ms())
+        .and_then(|repair| repair.copy_for(rows, others))
+        .map(|copy| (copy.path, Some(copy.source)))
+        .or_else(|obstacle| match reads_again(common, &mut others.recheck) {
+            true => Ok((copy_own_file(dirs, &common.views.load().db.clone())?, None)),
+            false => Err(obstacle),
+        });
+    let installed = found.and_then(|(path, source)| {
+        let copy = GoodCopy {
+            path: path.clone(),
+            is_own_file: source.is_none(),
+        };
+        let installed = common.driver.install_copy(copy);
+        drop(dirs.disk.remove_file(&path));
+        installed.map(|()| source).map_err(Obstacle::Passing)
     });
-    // The receiver would ignore a snapshot from an earlier term, but only after it has downloaded it.
-    if transfer.message.term == common.shared.raft_status.term() {
-        common.driver.to_peer(ToPeer::Snapshot(transfer));
+    shared.hold_wal_for_repair(None);
+    match installed? {
+        Some(source) => {
+            *lock(&common.metrics.findings.repaired_at) = Some(Instant::now());
+            let line = log.warn(REPAIRED).text("source", &source);
+            line.span("took", began.elapsed()).emit();
+        }
+        None => log.warn(READS_AGAIN).emit(),
     }
-    result
+    Ok(())
 }
 
 /// The size in bytes of the largest data file that a connected member could send us, or `None` if none could.
@@ -349,171 +347,38 @@ fn check_room(common: &Common, files: u64, bytes_min: u64) -> Result<(), Obstacl
     }
 }
 
-/// A time in which this member is sidelined, and the cluster accepts no client's writes. A member that still serves never
-/// has to stop for the cluster's sake, because it can send its good copy as a snapshot.
-#[derive(Clone, Copy)]
-struct Outage {
-    since: Instant,
-    /// The commit index at that time.
-    committed: LogIndex,
-}
-
-impl Outage {
-    fn follow(previous: Option<Outage>, common: &Common) -> Option<Outage> {
-        let new = Outage {
-            since: Instant::now(),
-            committed: common.shared.raft_status.committed(),
-        };
-        previous
-            .into_iter()
-            .chain([new])
-            .find(|outage| outage.goes_on(common))
-    }
-
-    /// Either nothing gets committed, as when the quorum needs a snapshot that we can't send. Or every
-    /// connected voter and read replica says that it can't serve the data from before the outage.
-    fn goes_on(&self, common: &Common) -> bool {
-        let shared = &common.shared;
-        let is_stalled =
-            shared.raft_status.committed() == self.committed && shared.durable() > self.committed;
-        let serves_nothing = |it: &Status| !it.serves || it.durable < self.committed;
-        let nobody_serves = || {
-            let mut members = connected_members(shared);
-            members.retain(|it| !it.is_learner || it.id.is_replica());
-            let statuses = statuses(&common.dialer, &members, STATUS_TIMEOUT);
-            statuses.into_values().filter(serves_nothing).count() == members.len()
-        };
-        shared.is_sidelined() && (is_stalled || nobody_serves())
-    }
-}
-
-/// Checks that the member can stop: a good copy is ready, and either the cluster can do without the member or the `outage`
-/// goes on. A member that `owes_snapshot` has lacked the copy for its last one.
-fn check_leaving(
-    common: &Common,
-    others: &mut Others<'_>,
-    outage: Option<Outage>,
-    owes_snapshot: bool,
-    log: &Log,
-) -> Result<(), Obstacle> {
-    let shared = &common.shared;
-    // The cluster may need this disk for its writes, and the copy can go as long as it isn't the last good one.
-    if shared.raft_status.a_disk_is_full() && largest_source(common).is_some() {
-        drop(others.dirs.disk.remove_file(&prepared_copy(others.dirs)));
-    }
-    if shared.availability() != Availability::Available {
+/// Checks that the member of a journal would come back from a restart, with a new data file.
+fn check_restart(common: &Common, dirs: &Directories) -> Result<(), Obstacle> {
+    if common.shared.availability() != Availability::Available {
         return Err(Obstacle::Passing("the cluster isn't available".to_owned()));
     }
-    let has_copy = has_prepared_copy(others.dirs);
-    if !has_copy {
-        // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
-        let may_leave = || shared.journal.is_some() || check_quorum(common, None).is_ok();
-        let is_urgent = owes_snapshot || outage.is_some() || (shared.is_sidelined() && may_leave());
-        check_room(
-            common,
-            if is_urgent { 1 } else { 2 },
-            largest_source(common).unwrap_or(0),
-        )?;
+    check_room(common, 2, 0)?;
+    // A restart would put changes into effect that the operator may not have finished, and might fail on them.
+    if (CONFIG_FILE.get()).is_some_and(|(path, content)| std::fs::read(path).ok() != *content) {
+        let text = "a restart would repair it, but --config-file has changed";
+        return Err(Obstacle::Passing(text.to_owned()));
     }
-    if shared.journal.is_some() {
-        check_settings()?;
-        return check_limit(others.dirs, common.config.auto_repair_limit, unix_ms());
-    }
-    if !has_copy {
-        prepare_copy(common, others, log)?;
-    }
-    let settings = outage.map_or_else(check_settings, |_| Ok(()));
-    let may_leave = settings.and_then(|()| check_quorum(common, outage));
-    // Whatever we replay now, the start doesn't have to.
-    if may_leave.is_ok() || Instant::now() >= others.refresh_at {
-        prepare_copy(common, others, log)?;
-    }
-    may_leave?;
-    // We announce it before we ask again, so that of two members that decide at once, at least one hears of the other.
-    let is_leaving = &common.driver.is_leaving_for_repair;
-    is_leaving.store(true, Ordering::SeqCst);
-    check_quorum(common, outage).inspect_err(|_| is_leaving.store(false, Ordering::SeqCst))
+    check_limit(dirs, common.config.auto_repair_limit, unix_ms())
 }
 
 /// The path of `--config-file`, and its content at the start.
 static CONFIG_FILE: OnceLock<(String, Option<Vec<u8>>)> = OnceLock::new();
 
-/// Notes what `--config-file` says now, for [`check_settings`].
+/// Notes what `--config-file` says now, for [`check_restart`].
 pub fn remember_config_file(path: &str) {
     CONFIG_FILE.get_or_init(|| (path.to_owned(), std::fs::read(path).ok()));
 }
 
-/// A restart would put changes into effect that the operator may not have finished, and might fail on them.
-fn check_settings() -> Result<(), Obstacle> {
-    match (CONFIG_FILE.get()).is_some_and(|(path, content)| std::fs::read(path).ok() != *content) {
-        true => Err(left_to_operator("--config-file has changed")),
-        false => Ok(()),
-    }
-}
-
-/// `doctor` and the guide tell operators to look for these words.
-fn left_to_operator(reason: &str) -> Obstacle {
-    Obstacle::Passing(format!("a restart would repair it, but {reason}"))
-}
-
-/// Checks that the cluster's clients would be served no worse without this member.
-fn check_quorum(common: &Common, outage: Option<Outage>) -> Result<(), Obstacle> {
-    let shared = &common.shared;
-    let ask = || statuses(&common.dialer, &connected_members(shared), STATUS_TIMEOUT);
-    let is_dispensable = || {
-        // Our own log may be behind as well.
-        let durable = ask().into_values().map(|status| status.durable);
-        let newest = durable.fold(shared.raft_status.committed(), LogIndex::max);
-        std::thread::sleep(SYNC_MAX);
-        can_spare(shared.member_id, &shared.cluster_info().members, &ask(), newest)
-    };
-    if outage.is_some_and(|outage| outage.goes_on(common)) || is_dispensable() {
-        return Ok(());
-    }
-    Err(left_to_operator(
-        "the cluster would lose its quorum meanwhile, counting only the voters that run Mainstay 2 and are up to date",
-    ))
-}
-
-/// Gets a good copy, or brings the one that we have up to date. A file that can be read again needs none.
-fn prepare_copy(common: &Common, others: &mut Others<'_>, log: &Log) -> Result<(), Obstacle> {
-    let began = Instant::now();
-    let rows = common.views.load().db.clone();
-    let repair = Repair::new(others.dirs, common.config.auto_repair_limit, unix_ms())?;
-    let prepared = repair.prepare_copy(others, &rows, !common.shared.is_sidelined());
-    drop(rows);
-    // Each refresh reads both files, which shouldn't take more than a tenth of the time.
-    others.refresh_at = Instant::now() + REFRESH_EVERY.max(began.elapsed() * 10);
-    match prepared {
-        Ok(Some(source)) => {
-            others.forget_trials();
-            log.warn("prepared a good copy of the data file")
-                .text("source", &source)
-                .span("took", began.elapsed())
-                .emit();
-        }
-        Err(obstacle) if !reads_again(common, &mut others.recheck) => {
-            others.refresh_at = Instant::now();
-            return Err(obstacle);
-        }
-        Ok(None) | Err(_) => {}
-    }
-    Ok(())
-}
-
-/// Whether the data file is intact after all, as when its storage has only been away for a moment. A restart is then the
-/// whole repair. `scrub` stays just before the bad page, so that another attempt costs little.
+/// Whether the data file is intact after all, as when its storage has only been away for a moment. `scrub` stays just before
+/// the bad page, so that another attempt costs little.
 fn reads_again(common: &Common, scrub: &mut bbolt::Scrub) -> bool {
-    // After the restart, the rows of an overdue compaction would count against the quota.
-    let is_compacting =
-        mvcc::schema::compactions(&common.views.load().db).is_ok_and(|it| it.scheduled > it.finished);
-    if is_compacting && !common.shared.is_sidelined() {
-        return false;
-    }
     loop {
         match scrub.step(&common.views.load().db, RECHECK_PAGES) {
             Ok(false) => {}
-            Ok(true) => return true,
+            Ok(true) => {
+                *scrub = bbolt::Scrub::default();
+                return true;
+            }
             Err(_) => return false,
         }
     }
@@ -539,8 +404,6 @@ struct Others<'a> {
     answers_by: Option<Instant>,
     /// Whether we make no new copy until we are running, because the cluster may need our vote.
     are_for_later: bool,
-    /// When the prepared copy is next brought up to date.
-    refresh_at: Instant,
     /// When the running member may download the backups again, and what to say until then.
     trial: Option<(Instant, Obstacle)>,
     trial_pause: Duration,
@@ -564,16 +427,10 @@ impl<'a> Others<'a> {
             asker,
             answers_by: None,
             are_for_later: false,
-            refresh_at: Instant::now(),
             trial: None,
             trial_pause: PAUSE_MIN,
             recheck: bbolt::Scrub::default(),
         }
-    }
-
-    /// Ends the pause between two downloads of the backups, once a good copy has come of them.
-    fn forget_trials(&mut self) {
-        (self.trial, self.trial_pause) = (None, PAUSE_MIN);
     }
 
     /// Says what a stopped member is doing.
@@ -762,25 +619,4 @@ impl RaftHandler for Inbox {
     fn snapshot_sent(&self, _: MemberId, _: bool) {}
     fn removed_from_cluster(&self) {}
     fn serve_http(&self, _: HttpRequest, _: Responder) {}
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_prepared_copy_makes_a_start_look_for_damage_that_was_never_recorded() {
-        let dirs = Directories {
-            disk: disk::mem::MemDisk::new().shared(),
-            data: "/data".into(),
-            wal: None,
-        };
-        dirs.disk
-            .create_dir_all(&disk::parent(&dirs.data_file()))
-            .unwrap();
-        for (file, is_found) in [(dirs.data_file(), false), (prepared_copy(&dirs), true)] {
-            dirs.disk.open(&file, Open::CreateNew).unwrap();
-            assert_eq!(recorded_damage(&dirs).is_some(), is_found);
-        }
-    }
 }

@@ -29,7 +29,7 @@ mod yielding;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, SyncSender, sync_channel};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread;
 use std::time::Duration;
@@ -37,8 +37,8 @@ use std::time::Duration;
 use logging::Log;
 use member::frontend::{ApplyRequest, RaftRequest};
 use member::{
-    ApplyStage, BackendStage, ClusterInfo, ConsensusStage, Fatal, JobKind, LogStage, Member, Shared,
-    SnapshotTransfer, ToApply, ToBackend, ToRaft, ToWal,
+    ApplyStage, BackendStage, ClusterInfo, ConsensusStage, Fatal, GoodCopy, JobKind, LogStage, Member,
+    Router, Shared, ToApply, ToBackend, ToRaft, ToWal,
 };
 use mutex::lock;
 use rafthttp::Transport;
@@ -75,7 +75,7 @@ pub enum Event {
     Fatal(Fatal),
     /// The data file is damaged, but the member can continue for now.
     Damaged,
-    /// The member with the damaged data file has a source for its repair, and the cluster can spare it.
+    /// The member of a journal can restart in order to replace its damaged data file.
     MayRepair,
     /// A front thread has finished its in-flight requests.
     Drained,
@@ -89,12 +89,11 @@ pub enum Event {
 pub struct Driver {
     pub peer_kinds: crate::peers::kinds::PeerKinds,
     pub replica_downloads: crate::background::replica_downloads::ReplicaDownloads,
-    /// Whether the member is about to stop in order to repair its data file.
-    pub is_leaving_for_repair: std::sync::atomic::AtomicBool,
+    /// Set whenever a follower needs a snapshot while the data file is damaged. Such a snapshot fails at the bad page.
+    pub has_sent_damaged_file: AtomicBool,
     pub copy_receiver: crate::peers::repair_calls::CopyReceiver,
-    /// The two ends of a channel without a buffer. See [`Driver::intercept_damaged_snapshot`].
-    damaged_snapshots: SyncSender<Box<SnapshotTransfer>>,
-    intercepted_snapshots: Mutex<Receiver<Box<SnapshotTransfer>>>,
+    /// The caller of [`Driver::install_copy`].
+    repair_waiter: Mutex<Option<Sender<Result<(), String>>>>,
     raft: Stage<ConsensusStage, ToRaft>,
     wal: Stage<LogStage, ToWal>,
     apply: Stage<ApplyStage, ToApply>,
@@ -170,7 +169,6 @@ impl Driver {
         mailboxes: Vec<Arc<Mailbox>>,
         options: DriverOptions,
     ) -> std::io::Result<Arc<Driver>> {
-        let (damaged_snapshots, intercepted_snapshots) = sync_channel(0);
         let driver = Arc::new_cyclic(|myself| Driver {
             raft: Stage::empty(),
             wal: Stage::empty(),
@@ -179,10 +177,9 @@ impl Driver {
             workers: WorkerParker::default(),
             peer_kinds: options.peer_kinds.clone(),
             replica_downloads: Default::default(),
-            is_leaving_for_repair: Default::default(),
+            has_sent_damaged_file: Default::default(),
             copy_receiver: Default::default(),
-            damaged_snapshots,
-            intercepted_snapshots: Mutex::new(intercepted_snapshots),
+            repair_waiter: Mutex::default(),
             options,
             fronts: mailboxes,
             // With nothing to replay and no leader, no message would ever start the stage's timers.
@@ -221,10 +218,13 @@ impl Driver {
         Ok(driver)
     }
 
-    /// Waits up to `timeout` for a snapshot of a damaged data file, which the caller then has to send. While nobody is
-    /// waiting here, such a snapshot is sent as it is, and fails at the bad page.
-    pub fn intercept_damaged_snapshot(&self, timeout: Duration) -> Option<Box<SnapshotTransfer>> {
-        lock(&self.intercepted_snapshots).recv_timeout(timeout).ok()
+    /// Has the member replace its damaged data file with `copy`, and waits for the result. Calls must not overlap.
+    pub fn install_copy(&self, copy: GoodCopy) -> Result<(), String> {
+        let (waiter, result) = channel();
+        *lock(&self.repair_waiter) = Some(waiter);
+        self.to_apply(ToApply::Repair(copy));
+        self.run_stages();
+        result.recv().map_err(|error| error.to_string())?
     }
 
     /// The parts of the member that every thread may read.

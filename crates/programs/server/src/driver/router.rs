@@ -3,7 +3,7 @@
 //! Sending a message only queues it, and never runs the receiving stage. That happens afterwards, when the sending
 //! thread calls `Driver::run_stages`.
 
-use std::sync::mpsc::TrySendError;
+use std::sync::atomic::Ordering;
 
 use gocompat::log::LogLine;
 use member::{
@@ -61,12 +61,9 @@ impl Router for Driver {
     fn to_peer(&self, message: ToPeer) {
         match (message, self.transport.get()) {
             (ToPeer::Message(message), Some(transport)) => transport.send(message),
-            (ToPeer::Snapshot(mut transfer), Some(transport)) => {
+            (ToPeer::Snapshot(transfer), Some(transport)) => {
                 if transfer.db.damage().is_some() {
-                    match self.damaged_snapshots.try_send(transfer) {
-                        Ok(()) => return,
-                        Err(TrySendError::Full(back) | TrySendError::Disconnected(back)) => transfer = back,
-                    }
+                    self.has_sent_damaged_file.store(true, Ordering::SeqCst);
                 }
                 let chunks = Box::new(transfer.db.stream().into_chunks());
                 transport.send_snapshot(Box::new(rafthttp::SnapshotTransfer {
@@ -174,6 +171,12 @@ impl Router for Driver {
 
     fn damaged(&self) {
         let _ = self.options.events.send(Event::Damaged);
+    }
+
+    fn repair_ended(&self, result: Result<(), String>) {
+        if let Some(waiter) = mutex::lock(&self.repair_waiter).take() {
+            let _ = waiter.send(result);
+        }
     }
 
     fn removed(&self) {

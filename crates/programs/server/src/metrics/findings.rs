@@ -26,8 +26,8 @@ pub struct Findings {
     pub roster: Mutex<Option<doctor::Roster>>,
     /// Set if this process has begun a new cluster with itself as the only member.
     pub has_founded_cluster: std::sync::OnceLock<()>,
-    /// When this process started, if the member had repaired its data file in the day before.
-    pub repaired_at: std::sync::OnceLock<Instant>,
+    /// When the member last repaired its data file. For a repair in the day before this process started, it is that start.
+    pub repaired_at: std::sync::Mutex<Option<Instant>>,
 }
 
 /// One run of the checks.

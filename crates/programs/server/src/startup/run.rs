@@ -395,14 +395,11 @@ fn serve(program: &str, mut config: Config, log: &Log) -> ExitCode {
             Event::Damaged => {
                 let backups = server.repair_backups.clone();
                 let must_rest = server.has_restarted_in_vain();
-                repair::wait_for_turn(&server.common, backups, must_rest, sender.clone(), log);
+                repair::begin(&server.common, backups, must_rest, sender.clone(), log);
             }
             Event::MayRepair => {
-                // A snapshot from the leader may have replaced the file meanwhile.
-                let Some(damage) = server.damage() else {
-                    (server.common.driver.is_leaving_for_repair).store(false, Ordering::SeqCst);
-                    continue;
-                };
+                // A snapshot may have replaced the file meanwhile.
+                let Some(damage) = server.damage() else { continue };
                 log.warn("stopping to repair the data file").emit();
                 drop(server.stop(stop_timeout));
                 return restart(Restart::Damaged(damage), log);

@@ -22,7 +22,7 @@ use member::{Fatal, Shared};
 use mutex::lock;
 use otlp::{Exporter, Tracer};
 use rafthttp::Dialer;
-use recovery::repair::{Obstacle, check_limit, find_damage, has_prepared_copy, recent_repairs};
+use recovery::repair::{Obstacle, check_limit, find_damage, recent_repairs};
 use tokio::sync::Semaphore;
 use types::MemberId;
 
@@ -183,14 +183,7 @@ impl Server {
 
     /// Whether a member that can't go on should start again for a repair, instead of exiting.
     pub fn may_repair_at_once(&self) -> bool {
-        let config = &self.common.config;
-        let dirs = auto_cluster::directories(config, &disk::RealDisk::shared());
-        // An old copy would repair nothing, so the member would start again and again.
-        let applied = self.common.views.load().applied_index;
-        let received = || dirs.end_if_intact(&dirs.received_base().ok()??);
-        let has_received_copy =
-            self.common.shared.is_sidelined() && received().is_some_and(|(index, _)| index > applied);
-        has_received_copy || config.auto_repair_limit > 0 && !self.has_restarted_in_vain()
+        self.common.config.auto_repair_limit > 0 && !self.has_restarted_in_vain()
     }
 
     /// Explains what is keeping the member from becoming ready.
@@ -500,7 +493,7 @@ impl Bootstrapped {
         }
         note_derived(config, &**disk, log);
         if recent_repairs(&auto_cluster::directories(config, disk), unix_ms()).is_ok_and(|count| count > 0) {
-            let _ = setup.metrics.findings.repaired_at.set(Instant::now());
+            *mutex::lock(&setup.metrics.findings.repaired_at) = Some(Instant::now());
         }
         let is_alone = setup.member.initial_cluster.len() == 1 && new_cluster;
         if !setup.is_initialized && is_alone && !matches!(setup.bootstrap, Bootstrap::Join) {
@@ -730,8 +723,8 @@ fn wal_dir(config: &Config) -> std::path::PathBuf {
 fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
     let dirs = auto_cluster::directories(&setup.config, &setup.disk);
     let member = match setup.bootstrap.has_peers() {
-        // The other members are gone, so we only repair from a copy that is already here.
-        true if setup.config.force_new_cluster && !has_prepared_copy(&dirs) => open_member(setup)?,
+        // The other members are gone, so there is nobody to ask for a copy.
+        true if setup.config.force_new_cluster => open_member(setup)?,
         true => open_with_peers(setup, &dirs)?,
         false => open_on_journal(setup, &dirs)?,
     };
@@ -744,7 +737,7 @@ fn open_or_repair(setup: &mut Resolved) -> Result<member::Member, StartError> {
 /// If there is no good copy, the member starts on what it has, and only waits for one if even that is impossible.
 fn open_with_peers(setup: &mut Resolved, dirs: &recovery::Directories) -> Result<member::Member, StartError> {
     let inherited = auto_cluster::inherited_damage();
-    let has_turn = inherited.is_some();
+    let has_failed = inherited.is_some();
     let known = inherited.or_else(|| repair::recorded_damage(dirs));
     let damage = match known {
         Some(damage) => damage,
@@ -759,7 +752,7 @@ fn open_with_peers(setup: &mut Resolved, dirs: &recovery::Directories) -> Result
     loop {
         let stopped = repair::Stopped {
             repairs_max: setup.config.auto_repair_limit,
-            has_turn,
+            has_failed,
             config: &setup.member,
             dirs,
             backups: setup.repair_backups.as_ref(),

@@ -28,7 +28,7 @@ impl Recovery<'_> {
         let mut outcome = Outcome::default();
         if self.seen.local.has_damaged_data_file {
             let GoodCopy { source, path: copy } = self
-                .find_copy(false)
+                .find_copy()
                 .map_err(|obstacle| Refusal::NoRepair(obstacle.to_string()))?;
             self.show("Repair", format!("The data comes from {source}."));
             self.set_owner(&copy)?;
@@ -59,7 +59,7 @@ impl Recovery<'_> {
         if matches!(self.seen.check_stopped(), Err(Refusal::OtherCluster(_))) {
             return Ok(());
         }
-        match self.find_copy(true) {
+        match self.find_copy() {
             Ok(copy) => {
                 repair::discard(&self.dirs, &copy.path);
                 Err(Refusal::Repairable)
@@ -83,11 +83,10 @@ impl Recovery<'_> {
             && !self.dirs.damaged_snapshot_files()?.is_empty())
     }
 
-    fn find_copy(&self, is_trial: bool) -> Result<GoodCopy, Obstacle> {
+    fn find_copy(&self) -> Result<GoodCopy, Obstacle> {
         let operator = Operator {
             accepts_loss: self.options.accepts_loss,
             learners_max: usize::try_from(self.config().max_learners).unwrap_or(0),
-            is_trial,
         };
         Repair::by_hand(&self.dirs, operator)?.find_copy(&mut Backups(self))
     }

@@ -72,7 +72,7 @@ fn damaged_data_file(member: &Member) -> Option<Finding> {
     };
     let text = format!(
         "{name} has a damaged page in its data file. Within --auto-repair-limit, it repairs itself once a good copy is \
-         available and the cluster can do without it. Until then, {effect}."
+         available. Until then, {effect}."
     );
     let finding = Finding::new(Severity::Error, &member.name, text)
         .causes(impact, format!("The data file of {name} is {state}."))
@@ -81,9 +81,7 @@ fn damaged_data_file(member: &Member) -> Option<Finding> {
             "on its machine. Its log says what the repair is waiting for",
         )
         .advise(
-            "If the log says that a restart would repair it, and the member keeps waiting, you can \
-             restart it to repair it at once. Writes may pause meanwhile. Otherwise don't restart it, because \
-             it may not serve again. See docs/runbooks/corruption.md.",
+            "Unless that log says so, don't restart it, because it may not serve again. See docs/runbooks/corruption.md.",
         );
     Some(finding)
 }
@@ -94,13 +92,16 @@ fn damaged_wal(member: &Member) -> Option<Finding> {
     }
     let name = member.label();
     if member.has_gauge("mainstay_sidelined") {
-        let text =
-            format!("Both the WAL and the data file of {name} are damaged, so it can't repair itself.");
+        let text = format!(
+            "Both the WAL and the data file of {name} are damaged, so it can only repair itself from another member."
+        );
         let finding = Finding::new(Severity::Error, &member.name, &text).causes(Impact::Reduced, text);
         return Some(
             finding
                 .control(Action::Status, "on its machine, to see its log")
-                .advise("It still votes, but wouldn't start again. Follow docs/runbooks/corruption.md."),
+                .advise(
+                    "It still votes, but wouldn't start again until then. See docs/runbooks/corruption.md.",
+                ),
         );
     }
     let text = format!(

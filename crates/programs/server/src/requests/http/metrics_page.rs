@@ -141,7 +141,7 @@ fn write_member_state(text: &mut Text, common: &Common) {
         false if rows.has_checksums() => 0.99,
         false => (counters.protected_bytes.get() as f64 / rows.size_in_use() as f64).min(0.99),
     };
-    let repairs = common.metrics.findings.repaired_at.get().filter(|at| at.elapsed().as_secs() < 24 * 3600);
+    let repairs = mutex::lock(&common.metrics.findings.repaired_at).filter(|at| at.elapsed().as_secs() < 24 * 3600);
     text.gauge("mainstay_data_file_damaged", "Whether the data file is damaged.", u8::from(rows.damage().is_some()));
     text.gauge("mainstay_data_file_repaired", "Whether the member has repaired its data file recently.", u8::from(repairs.is_some()));
     text.gauge("mainstay_data_file_protected_ratio", "The share of the data file that has checksums. It stays below 1 until most voters have confirmed the data.", protected);

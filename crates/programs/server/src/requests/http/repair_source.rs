@@ -3,14 +3,13 @@
 //! Anybody who can reach the peer port may ask, so the response never contains data. We send the copy as an ordinary
 //! snapshot to the URLs that the member list has for that member, and only if it is stopped or waiting for a copy.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use rafthttp::{HttpResponse, Responder};
 use recovery::repair::{Obstacle, Request, Status, Witness, offer};
 use serde_json::json;
-use types::{LogIndex, MemberId, Term};
+use types::{LogIndex, Term};
 
 use crate::peers::codec::COPY_TERM;
 use crate::peers::repair_calls::{connected_members, status_of};
@@ -68,15 +67,9 @@ fn encode(answer: Result<Answer, Obstacle>) -> HttpResponse {
 
 fn status(common: &Common) -> Status {
     let shared = &common.shared;
-    let is_leaving = common.driver.is_leaving_for_repair.load(Ordering::SeqCst);
     let rows = common.views.load().db.clone();
     Status {
         member_id: shared.member_id,
-        has_leader: shared.raft_status.leader() != MemberId::NONE,
-        durable: shared.durable(),
-        accepts_entries: !is_leaving && !shared.raft_status.a_disk_is_full(),
-        serves: shared.distrusts_data().is_none(),
-        connected: connected_members(shared).iter().map(|member| member.id).collect(),
         copy_bytes: shared.why_no_source(&rows).is_none().then(|| rows.size()),
         awaits_copy: common.driver.copy_receiver.is_waiting(),
     }

@@ -120,8 +120,8 @@ pub trait Disk: Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.open_dir(dir)?.sync()
     }
-    /// The room that is left on the directory's file system, if that is known.
-    fn free_bytes(&self, _dir: &Path) -> Option<u64> {
+    /// The room that is left on the file system of a file or a directory, if that is known.
+    fn free_bytes(&self, _path: &Path) -> Option<u64> {
         None
     }
 }

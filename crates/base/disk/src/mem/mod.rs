@@ -284,6 +284,11 @@ pub fn is_stopped(error: &io::Error) -> bool {
 }
 
 impl Disk for MemDisk {
+    fn free_bytes(&self, _: &Path) -> Option<u64> {
+        let state = self.state();
+        Some(state.space_bytes?.saturating_sub(state.used_bytes()))
+    }
+
     fn open(&self, path: &Path, open: Open) -> io::Result<Arc<dyn File>> {
         let mut state = self.state();
         state.take_descriptor()?;

@@ -2,7 +2,7 @@
 //! clock, so a lease only expires when the replay reaches the entry that revoked it in the cluster.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api::error;
@@ -16,10 +16,13 @@ use types::{LogIndex, MemberId, Revision, Term};
 use wal::{Entry, EntryKind};
 
 use crate::error::Error;
+use crate::paced_file::reserve_reached;
 
 /// The replayer commits when its uncommitted changes exceed either of these limits.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 const PENDING_OPS_MAX: usize = 20_000;
+/// A replay leaves this much of the disk free for the WAL of a member, or a quarter of what it found free if that is less.
+pub(crate) const RESERVE_BYTES: u64 = 2 * wal::SEGMENT_BYTES;
 
 /// The member settings that affect an entry's result, which a replay must therefore reproduce. See
 /// [`state_machine::Options`] for the fields.
@@ -60,6 +63,9 @@ pub struct Doubts {
 pub struct Replayer {
     machine: Machine,
     file: Arc<dyn disk::File>,
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    reserve_bytes: u64,
     doubts: Option<Doubts>,
     /// The origin of each new revision, once somebody has asked for that.
     pub(crate) origins: Option<BTreeMap<Revision, Origin>>,
@@ -96,6 +102,9 @@ impl Replayer {
         Ok(Replayer {
             machine,
             file,
+            disk: disk.clone(),
+            reserve_bytes: RESERVE_BYTES.min(disk.free_bytes(data_file).unwrap_or(0) / 4),
+            path: data_file.to_owned(),
             doubts: None,
             origins: None,
         })
@@ -126,7 +135,7 @@ impl Replayer {
             let store = self.machine.store();
             let pending = store.pending();
             if store.is_compacting() || pending.bytes > PENDING_BYTES_MAX || pending.ops > PENDING_OPS_MAX {
-                store.commit_and_compact()?;
+                self.commit()?;
             }
             Ok(events)
         };
@@ -224,7 +233,18 @@ impl Replayer {
             let migrated = schema::migrate(self.machine.store().backend(), from, to, ReleaseLine::default());
             migrated.map_err(|error| Error::Replay(error.to_string()))?;
         }
-        self.machine.store().commit_and_compact()?;
+        self.commit()?;
         Ok(self.machine.store().db().snapshot())
+    }
+
+    /// Commits all changes, and finishes all compactions. The size of the result isn't known beforehand, so we look at
+    /// the free space each time.
+    fn commit(&mut self) -> Result<(), Error> {
+        let store = self.machine.store();
+        let needed = self.reserve_bytes + store.pending().bytes as u64;
+        if self.disk.free_bytes(&self.path).is_some_and(|free| free < needed) {
+            return Err(Error::work_dir(&self.path)(reserve_reached(self.reserve_bytes)));
+        }
+        Ok(store.commit_and_compact()?)
     }
 }

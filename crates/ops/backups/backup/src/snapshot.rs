@@ -106,7 +106,7 @@ impl Snapshot {
             .open(path)?;
         io::copy(
             &mut self.reader()?.take(self.content.bytes - CHECKSUM_BYTES),
-            &mut PacedFile::with_reserve(&file, 0),
+            &mut PacedFile::with_reserve(&file, crate::replayer::RESERVE_BYTES),
         )?;
         file.sync_all()
     }

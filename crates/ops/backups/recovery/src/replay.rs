@@ -577,7 +577,21 @@ mod tests {
         assert_eq!(dirs.end_if_intact(&path), Some((LogIndex(3), Term(2))));
     }
 
-    /// A prepared copy is brought up to date in place, and may be the last good one.
+    #[test]
+    fn a_replay_does_not_take_the_last_of_the_disk() {
+        for (free_bytes, fits) in [(1 << 20, true), (90_000, false)] {
+            let disk = MemDisk::new();
+            let dirs = member(&disk, "ABCDEFGHIJKLMNOPQRSTUVWXYZ");
+            let mut log = Log::read(&dirs).unwrap();
+            log.commit = LogIndex(26);
+            disk.set_space(Some(disk.used_bytes() + free_bytes));
+            match catch_up(&dirs, &log, None, &dirs.data.join("copy"), LogIndex::ZERO, 1) {
+                Ok(_) => assert!(fits),
+                Err(error) => assert!(!fits && error.to_string().contains("would stay free"), "{error}"),
+            }
+        }
+    }
+
     #[test]
     fn a_power_failure_during_a_replay_leaves_the_copy_intact() {
         for seed in 0..200 {

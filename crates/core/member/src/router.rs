@@ -116,6 +116,8 @@ pub enum JobKind {
     Checkpoint,
     /// Opening the data file of a received snapshot, or bringing the copy for a repair up to date.
     Install,
+    /// The last steps of a repair, for which the apply stage pauses. They are a commit of the data file in all but name.
+    Exchange,
     /// A read of old WAL entries that a lagging follower is waiting for.
     CatchUpRead,
     /// The preallocation of a WAL segment.

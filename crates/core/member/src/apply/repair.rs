@@ -157,9 +157,8 @@ impl ApplyStage {
         }
         repair.last_round = self.now - std::mem::replace(&mut repair.round_began, self.now);
         let goal = repair.goal;
-        // Clients wait for a round in the pause, so it mustn't queue behind long jobs.
         let kind = if is_paused {
-            JobKind::Read
+            JobKind::Exchange
         } else {
             JobKind::Install
         };
@@ -187,7 +186,7 @@ impl ApplyStage {
             self.shared.unix_ms(self.now),
         );
         let (index, _) = self.last_entry;
-        router.job(Job::new(JobKind::Read, move |router: &dyn Router| {
+        router.job(Job::new(JobKind::Exchange, move |router: &dyn Router| {
             let exchanged = exchange(&disk, &config, &source, index, unix_ms, router);
             let result = JobResult::Exchanged(exchanged.map(|()| Box::new(machine)));
             router.to_apply(ToApply::JobDone(JobDone(result)));

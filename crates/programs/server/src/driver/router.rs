@@ -123,7 +123,7 @@ impl Router for Driver {
 
     fn job(&self, job: Job) {
         let pool = match job.kind {
-            JobKind::Read | JobKind::CatchUpRead | JobKind::Spare => &self.options.reads,
+            JobKind::Read | JobKind::CatchUpRead | JobKind::Spare | JobKind::Exchange => &self.options.reads,
             JobKind::LargeRead => &self.options.large_reads,
             JobKind::Password => &self.options.passwords,
             JobKind::Compact
@@ -138,6 +138,9 @@ impl Router for Driver {
         let myself = self.myself.clone();
         pool.run(Box::new(move || {
             if let Some(driver) = myself.upgrade() {
+                if job.kind == JobKind::Exchange {
+                    driver.options.auditor.before_commit(&driver.shared().chores);
+                }
                 job.run(&*driver);
                 driver.run_stages();
             }

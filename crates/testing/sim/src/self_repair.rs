@@ -62,6 +62,10 @@ pub(crate) fn begin_while_running(sim: &mut Simulation, node_index: usize) {
     };
     running.installing = Some(Installing { path, heals_disk });
     sim.trace.log(sim.now, format!("m{node_index} installs {copy:?}"));
+    if !sim.settling && sim.rng.u8(..4) == 0 {
+        let disk = &sim.nodes[node_index].disk;
+        disk.stop_at(disk.steps() + sim.rng.u64(1..60));
+    }
     sim.apply(node_index, incarnation, ToApply::Repair(copy));
 }
 

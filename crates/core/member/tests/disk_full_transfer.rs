@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use api::error;
-use disk::Disk;
 use member::{Router, ToRaft};
 
 use crate::driver::requests::put_sized;
 use crate::driver::trio::{Trio, others};
+use crate::repair::{damage, large_value};
 
 const ELECTION: Duration = Duration::from_secs(1);
 
@@ -207,28 +207,10 @@ fn start_after_a_transfer() -> (Trio, [usize; 3]) {
     });
     let previous = trio.leader();
     let [leader, third] = others(previous);
-    trio.call(previous, put_sized("large", 20_000));
-    // The spacers keep later writes off the pages of the large value, because a member that needs a damaged page is sidelined.
-    (0..6).for_each(|_| trio.call(previous, put_sized("spacer", 3000)));
+    large_value().for_each(|request| trio.call(previous, request));
     trio.transfer(previous, leader);
     trio.pass(ELECTION);
     (trio, [leader, previous, third])
-}
-
-/// Flips a bit in every page that the large value fills, and waits for a scrub to notice.
-fn damage(trio: &mut Trio, at: usize) {
-    let (disk, path) = (&trio.disks[at], trio.configs[at].db_path());
-    let file = disk.open(&path, disk::Open::Read).unwrap();
-    for offset in (0..file.len().unwrap()).step_by(4096) {
-        let mut page = [0; 4096];
-        file.read_at(&mut page, offset).unwrap();
-        if page == [b'x'; 4096] {
-            disk.flip(&path, offset, 1).unwrap();
-        }
-    }
-    trio.until("a scrub finds the damage", |trio| {
-        trio.logged(at, "the data file is damaged") == 1
-    });
 }
 
 fn assert_has_kept_leading(trio: &Trio, at: usize) {

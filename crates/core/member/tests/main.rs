@@ -18,6 +18,7 @@ mod leader_check;
 mod learner_promotion;
 mod membership_repair;
 mod removed_leader;
+mod repair;
 mod retention;
 mod single_member;
 mod snapshot_install;

@@ -290,9 +290,8 @@ impl ApplyStage {
             return Some(Err(error::STOPPED));
         }
         let is_asked = !self.defrag.ids.is_empty();
-        let is_file_leaving = !matches!(self.installing, Installing::Idle) || self.is_paused();
-        if is_file_leaving || (self.defrag.in_background && is_asked) {
-            // Start over, either because the data file is about to be replaced or because a client has asked for
+        if !matches!(self.installing, Installing::Idle) || (self.defrag.in_background && is_asked) {
+            // Start over, either because a snapshot is about to replace the data file or because a client has asked for
             // a defragmentation while the slow background run was in progress.
             self.restart_defragment();
             return None;

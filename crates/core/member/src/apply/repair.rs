@@ -30,22 +30,23 @@ use crate::error::{ApplyError, Error, Fatal};
 use crate::message::{GoodCopy, JobDone, JobResult, ToApply};
 use crate::router::{Job, JobKind, Router};
 
-/// After a round that took no longer than this, the next one is short enough for a pause.
-const SHORT_ROUND: Duration = Duration::from_millis(200);
 /// How often we look whether the WAL has synced the entries for the next round.
 const POLL_EVERY: Duration = Duration::from_millis(5);
-/// A round commits whenever it has applied this many bytes of entries. Larger commits would delay the syncs of the WAL.
-const COMMIT_BYTES: usize = 8 << 20;
+/// A round commits whenever it has applied entries of this [`cost`], since larger commits would delay the syncs of the WAL.
+/// The stage only pauses for a round that needs a single commit.
+const COMMIT_COST: usize = 4 << 20;
+/// Applying the smallest entry takes about as long as writing this many bytes.
+const ENTRY_COST: usize = 512;
 
 /// A repair that is under way.
 pub(super) struct Repair {
     source: GoodCopy,
     /// The copy, unless a job has it.
     copy: Option<Box<LoadedCopy>>,
-    /// The entry with which the next round ends.
+    /// The entry with which the current round ends.
     goal: (LogIndex, Term),
-    round_began: Instant,
-    last_round: Duration,
+    /// The [`cost`] of the entries that have arrived after `goal`.
+    backlog: usize,
     pause: Option<Pause>,
 }
 
@@ -73,8 +74,7 @@ impl ApplyStage {
             source,
             copy: None,
             goal: self.last_entry,
-            round_began: self.now,
-            last_round: Duration::MAX,
+            backlog: 0,
             pause: None,
         });
         copy_job(JobKind::Install, router, move || {
@@ -91,34 +91,38 @@ impl ApplyStage {
         Some(self.now + POLL_EVERY)
     }
 
-    /// Returns `input`, unless it has to wait for the end of the pause. The work on the damaged file must be able to end.
+    /// Returns `input`, unless it has to wait for the end of the pause.
     pub(super) fn unless_paused(&mut self, input: ToApply) -> Option<ToApply> {
-        let pause = self.repair.as_mut().and_then(|repair| repair.pause.as_mut());
-        match (pause, input) {
-            (None, input)
-            | (_, input @ (ToApply::JobDone(_) | ToApply::FileCommitted(_) | ToApply::Durable)) => {
-                Some(input)
-            }
-            (Some(pause), input) => {
+        let Some(repair) = &mut self.repair else {
+            return Some(input);
+        };
+        match (&mut repair.pause, &input) {
+            (_, ToApply::JobDone(JobDone(JobResult::CopyAdvanced(_) | JobResult::Exchanged(_)))) => {}
+            (Some(pause), _) => {
                 pause.held.push_back(input);
-                None
+                return None;
             }
+            (None, ToApply::Committed(batch)) => {
+                repair.backlog += batch.entries.iter().map(cost).sum::<usize>()
+            }
+            (None, _) => {}
         }
+        Some(input)
     }
 
-    /// Takes the copy back from a round.
+    /// Takes the copy back from a job.
     pub(super) fn copy_advanced(&mut self, copy: Result<Box<LoadedCopy>, String>, router: &dyn Router) {
         match (copy, &mut self.repair) {
-            (Ok(copy), Some(repair)) => {
-                repair.copy = Some(copy);
-                repair.goal = self.last_entry;
-            }
+            (Ok(copy), Some(repair)) => repair.copy = Some(copy),
             (result, _) => self.end_repair(result.map(drop), router),
         }
     }
 
     /// Starts the next round or the exchange, if the copy is waiting for that.
     pub(super) fn step_repair(&mut self, router: &dyn Router) {
+        if self.repair.is_none() {
+            return;
+        }
         let is_file_in_use = self.is_file_in_use();
         let store = self.replica.machine.store();
         let is_wanted = store.db().damage().is_some() && matches!(self.installing, Installing::Idle);
@@ -129,42 +133,31 @@ impl ApplyStage {
             return self.end_repair(Err(reason.to_owned()), router);
         }
         let (end, _) = copy.machine.store().consistent();
-        // The copy of another member may be ahead of us.
-        if end > repair.goal.0 {
-            repair.goal = self.last_entry;
-            return;
-        }
-        if repair.pause.is_none() {
-            let took = self.now - repair.round_began;
-            // If the rounds don't get shorter, the writes arrive as fast as the copy can apply them.
-            if end == self.last_entry.0 || took <= SHORT_ROUND || took >= repair.last_round {
-                repair.goal = self.last_entry;
-                repair.pause = Some(Pause {
-                    since: self.now,
-                    held: VecDeque::new(),
-                });
+        if end >= repair.goal.0 && repair.pause.is_none() {
+            let is_last_round = repair.backlog <= COMMIT_COST;
+            // The copy of another member may be ahead of us. And no client should wait for work on a damaged file.
+            if end > self.last_entry.0 || (is_last_round && is_file_in_use) {
+                return;
             }
+            (repair.goal, repair.backlog) = (self.last_entry, 0);
+            repair.pause = is_last_round.then(|| Pause {
+                since: self.now,
+                held: VecDeque::new(),
+            });
         }
-        let is_paused = repair.pause.is_some();
-        if self.shared.durable() < repair.goal.0 || (is_paused && is_file_in_use) {
-            return;
-        }
-        let Some(mut copy) = repair.copy.take() else {
+        let (goal, is_paused) = (repair.goal, repair.pause.is_some());
+        let Some(mut copy) = repair.copy.take_if(|_| self.shared.durable() >= goal.0) else {
             return;
         };
-        if is_paused && end == repair.goal.0 {
-            return self.begin_exchange(copy.machine, router);
+        match is_paused {
+            true if end == goal.0 => self.begin_exchange(copy.machine, router),
+            true => copy_job(JobKind::Exchange, router, move || {
+                copy.advance(goal, false).map(|()| copy)
+            }),
+            false => copy_job(JobKind::Install, router, move || {
+                copy.advance(goal, true).map(|()| copy)
+            }),
         }
-        repair.last_round = self.now - std::mem::replace(&mut repair.round_began, self.now);
-        let goal = repair.goal;
-        let kind = if is_paused {
-            JobKind::Exchange
-        } else {
-            JobKind::Install
-        };
-        copy_job(kind, router, move || {
-            copy.advance(goal, !is_paused).map(|()| copy)
-        });
     }
 
     fn begin_exchange(&mut self, mut machine: Machine, router: &dyn Router) {
@@ -234,6 +227,11 @@ impl ApplyStage {
     }
 }
 
+/// An estimate of the work that it takes to apply `entry`, in bytes.
+fn cost(entry: &raft::Entry) -> usize {
+    ENTRY_COST + entry.data.len()
+}
+
 /// Runs `work` on a stack that is large enough for any entry, and sends the copy back to the stage.
 fn copy_job(
     kind: JobKind,
@@ -282,13 +280,13 @@ impl LoadedCopy {
             return Ok(());
         }
         let entries = self.reader.read(end + 1, goal)?;
-        let mut bytes = 0;
+        let mut uncommitted = 0;
         for entry in entries.ok_or_else(|| format!("the WAL doesn't continue after entry {end}"))? {
-            let entry = committed(raft_entry(entry?));
-            self.machine.apply(&entry, |_| false)?;
-            bytes += entry.data.len() + size_of_val(&entry);
-            if bytes >= COMMIT_BYTES {
-                bytes = 0;
+            let entry = raft_entry(entry?);
+            uncommitted += cost(&entry);
+            self.machine.apply(&committed(entry), |_| false)?;
+            if uncommitted > COMMIT_COST {
+                uncommitted = 0;
                 self.commit(compacts)?;
             }
         }

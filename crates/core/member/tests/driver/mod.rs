@@ -81,6 +81,7 @@ pub struct Queues {
     pub log: RefCell<Vec<LogLine>>,
     pub fatal: RefCell<Option<Fatal>>,
     pub stopped: RefCell<bool>,
+    pub repaired: RefCell<Option<Result<(), String>>>,
 }
 
 impl Log for Queues {
@@ -117,6 +118,9 @@ impl Router for Queues {
     fn fatal(&self, fatal: Fatal) {
         self.fatal.borrow_mut().get_or_insert(fatal);
     }
+    fn repair_ended(&self, result: Result<(), String>) {
+        *self.repaired.borrow_mut() = Some(result);
+    }
     fn stopped(&self) {
         *self.stopped.borrow_mut() = true;
     }
@@ -137,6 +141,8 @@ pub struct Driver {
     pub apply_is_frozen: bool,
     /// Whether the thread pool is paused.
     pub jobs_are_frozen: bool,
+    /// A kind of job that isn't run.
+    pub frozen_jobs: Option<member::JobKind>,
     /// Whether writes to the disk of the data file are blocked.
     pub file_is_frozen: bool,
     ids: RequestIds,
@@ -170,6 +176,7 @@ impl Driver {
             raft_is_frozen: false,
             apply_is_frozen: false,
             jobs_are_frozen: false,
+            frozen_jobs: None,
             file_is_frozen: false,
             ids,
             tick: config.tick,
@@ -183,6 +190,8 @@ impl Driver {
     pub fn turn(&mut self) -> bool {
         let queues = &self.queues;
         let due = |wake: Option<Instant>| wake.is_some_and(|at| at <= self.now);
+        let mut runnable_jobs = Vec::from_iter(0..queues.jobs.borrow().len());
+        runnable_jobs.retain(|at| Some(queues.jobs.borrow()[*at].kind) != self.frozen_jobs);
         let ready = [
             !self.raft_is_frozen && !queues.raft.borrow().is_empty(),
             !self.wal_is_frozen && (!queues.wal.borrow().is_empty() || due(self.member.wal.next_wake())),
@@ -190,7 +199,7 @@ impl Driver {
                 && (!queues.apply.borrow().is_empty() || due(self.member.apply.next_wake())),
             !self.file_is_frozen && !queues.backend.borrow().is_empty(),
             !queues.front.borrow().is_empty(),
-            !self.jobs_are_frozen && !queues.jobs.borrow().is_empty(),
+            !self.jobs_are_frozen && !runnable_jobs.is_empty(),
         ];
         let choices: Vec<usize> = (0..ready.len()).filter(|&stage| ready[stage]).collect();
         let Some(&stage) = self.rng.choice(&choices) else {
@@ -216,11 +225,8 @@ impl Driver {
             4 => self.take_front(),
             _ => {
                 // The pool has several threads, so jobs may overtake each other.
-                let job = {
-                    let mut jobs = queues.jobs.borrow_mut();
-                    let at = self.rng.usize(..jobs.len());
-                    jobs.remove(at)
-                };
+                let at = runnable_jobs[self.rng.usize(..runnable_jobs.len())];
+                let job = queues.jobs.borrow_mut().remove(at);
                 if let Some(job) = job {
                     job.run(queues);
                 }

@@ -1,0 +1,230 @@
+//! A running member replaces its damaged data file with a good copy, while writes, renewals and snapshots keep arriving.
+
+use std::time::Duration;
+
+use api::etcdserverpb::{Compare, InternalRaftRequest, TxnRequest, compare};
+use disk::mem::MemDisk;
+use disk::{Disk, Open};
+use member::{Config, GoodCopy, JobKind, Router, ToApply};
+
+use crate::driver::requests::{grant, put_sized};
+use crate::driver::trio::{Trio, others};
+use crate::driver::{Driver, config, hash};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Writes one value that fills several pages. The spacers keep later writes off those pages.
+pub fn large_value() -> impl Iterator<Item = InternalRaftRequest> {
+    let spacers = (0..6).map(|_| put_sized("spacer", 3000));
+    [put_sized("large", 20_000)].into_iter().chain(spacers)
+}
+
+/// Flips a bit in every page that the large value fills.
+fn flip_large_value(disk: &MemDisk, config: &Config) {
+    let file = disk.open(&config.db_path(), Open::Read).unwrap();
+    for offset in (0..file.len().unwrap()).step_by(4096) {
+        let mut page = [0; 4096];
+        file.read_at(&mut page, offset).unwrap();
+        if page == [b'x'; 4096] {
+            disk.flip(&config.db_path(), offset, 1).unwrap();
+        }
+    }
+}
+
+/// Damages a member, and waits for a scrub to notice.
+pub fn damage(trio: &mut Trio, at: usize) {
+    flip_large_value(&trio.disks[at], &trio.configs[at]);
+    trio.until("a scrub finds the damage", |trio| {
+        trio.logged(at, "the data file is damaged") == 1
+    });
+}
+
+fn start() -> (Trio, usize) {
+    let mut trio = Trio::start(|config| {
+        config.data_check_interval = SECOND;
+        (config.snapshot_count, config.snapshot_catchup_entries) = (10, 2);
+    });
+    let leader = trio.leader();
+    large_value().for_each(|request| trio.call(leader, request));
+    trio.pass(SECOND);
+    (trio, leader)
+}
+
+/// Copies the data file of `source` to the disk of the member that has `config`.
+fn copy_of(source: &Driver, disk: &MemDisk, config: &Config) -> ToApply {
+    let chunks = source.member.views.load().db.stream().into_chunks();
+    let path = config.snap_dir().join("db.tmp.copy");
+    let file = disk.open(&path, Open::Truncate).unwrap();
+    (file.write_at(&Vec::from_iter(chunks.map(Result::unwrap)).concat(), 0)).unwrap();
+    ToApply::Repair(GoodCopy {
+        path,
+        is_own_file: false,
+    })
+}
+
+fn begin(trio: &mut Trio, at: usize, source: usize) {
+    let copy = copy_of(&trio.members[source], &trio.disks[at], &trio.configs[at]);
+    trio.members[at].queues.to_apply(copy);
+}
+
+fn result(trio: &mut Trio, at: usize) -> Result<(), String> {
+    trio.members[at].frozen_jobs = None;
+    trio.until("the repair ends", |trio| {
+        trio.members[at].queues.repaired.borrow().is_some()
+    });
+    trio.members[at].queues.repaired.take().unwrap()
+}
+
+fn assert_is_sound(trio: &mut Trio, at: usize) {
+    for _ in ["running", "restarted"] {
+        trio.pass(5 * SECOND);
+        trio.call(at, put_sized("after", 10));
+        trio.pass(SECOND);
+        let views = [at, others(at)[0]].map(|at| trio.members[at].member.views.load());
+        assert!(views[0].db.damage().is_none());
+        assert_eq!(views[0].revision, views[1].revision);
+        assert_eq!(hash(&views[0]), hash(&views[1]));
+        drop(views);
+        trio.restart(at);
+    }
+}
+
+#[test]
+fn a_member_serves_while_its_copy_catches_up_and_only_pauses_for_the_rest() {
+    let (mut trio, leader) = start();
+    damage(&mut trio, leader);
+    trio.members[leader].frozen_jobs = Some(JobKind::Install);
+    begin(&mut trio, leader, others(leader)[0]);
+    (0..6).for_each(|_| trio.call(leader, put_sized("meanwhile", 1 << 20)));
+
+    // That backlog is too large for a pause, so the copy has it before the exchange begins.
+    trio.members[leader].frozen_jobs = Some(JobKind::Exchange);
+    trio.until("it pauses", |trio| {
+        trio.members[leader].has_job(JobKind::Exchange)
+    });
+    let copy = trio.configs[leader].snap_dir().join("db.tmp.copy");
+    assert!(trio.disks[leader].metadata(&copy).unwrap().unwrap().len > 6 << 20);
+    let held = trio.members[leader].propose(put_sized("held", 10));
+    trio.pass(SECOND);
+    assert!(!trio.members[leader].answers.contains_key(&held));
+
+    assert_eq!(result(&mut trio, leader), Ok(()));
+    assert!(trio.members[leader].answers[&held].is_ok());
+    assert_eq!(trio.leader(), leader);
+    assert_is_sound(&mut trio, leader);
+}
+
+#[test]
+fn a_lease_outlasts_a_pause_in_which_it_could_not_be_renewed() {
+    let (mut trio, leader) = start();
+    damage(&mut trio, leader);
+    trio.call(leader, grant(1, 4));
+    trio.call(leader, grant(2, 100));
+    trio.pass(SECOND);
+    trio.members[leader].frozen_jobs = Some(JobKind::Exchange);
+    begin(&mut trio, leader, others(leader)[0]);
+    trio.pass(2 * SECOND);
+    let renewal = trio.ask_renewal(leader, 1);
+    trio.pass(3 * SECOND);
+    assert_eq!(result(&mut trio, leader), Ok(()));
+    trio.pass(SECOND / 2);
+    assert_eq!(trio.renewal(leader, renewal), Some(Ok(Some(4))));
+    assert!(trio.remaining(leader, 2) < Some(96));
+}
+
+#[test]
+fn a_member_does_not_pause_while_a_commit_of_the_damaged_file_hangs() {
+    let (mut trio, leader) = start();
+    let [at, _] = others(leader);
+    damage(&mut trio, at);
+    trio.members[at].file_is_frozen = true;
+    trio.call(at, put_sized("stuck", 10));
+    trio.pass(SECOND);
+    begin(&mut trio, at, leader);
+    trio.pass(SECOND);
+    trio.call(at, put_sized("meanwhile", 10));
+    trio.members[at].file_is_frozen = false;
+    assert_eq!(result(&mut trio, at), Ok(()));
+    assert_is_sound(&mut trio, at);
+}
+
+#[test]
+fn a_copy_that_is_ahead_waits_for_the_entries_or_gives_way_to_a_snapshot() {
+    for (missed, is_installed) in [(1, true), (40, false)] {
+        let (mut trio, leader) = start();
+        let [at, third] = others(leader);
+        damage(&mut trio, at);
+        trio.cut.extend([(leader, at), (third, at)]);
+        // After a minute, the leader no longer keeps entries for an absent member.
+        trio.pass(70 * SECOND);
+        (0..missed).for_each(|_| trio.call(leader, put_sized("missed", 10)));
+        trio.pass(SECOND);
+        begin(&mut trio, at, leader);
+        trio.pass(SECOND);
+        assert_eq!(*trio.members[at].queues.repaired.borrow(), None);
+        trio.cut.clear();
+        assert_eq!(result(&mut trio, at).is_ok(), is_installed);
+        assert_is_sound(&mut trio, at);
+    }
+}
+
+#[test]
+fn a_member_goes_on_with_its_damaged_file_if_the_copy_fails() {
+    let (mut trio, leader) = start();
+    damage(&mut trio, leader);
+    trio.members[leader].frozen_jobs = Some(JobKind::Install);
+    begin(&mut trio, leader, others(leader)[0]);
+    trio.call(leader, put_sized("meanwhile", 1 << 20));
+    trio.pass(SECOND);
+    trio.members[leader].frozen_jobs = Some(JobKind::Exchange);
+    trio.until("it pauses", |trio| {
+        trio.members[leader].has_job(JobKind::Exchange)
+    });
+    let held = trio.members[leader].propose(put_sized("held", 10));
+    trio.pass(SECOND);
+    let disk = trio.disks[leader].clone();
+    disk.set_space(Some(disk.used_bytes() + 100_000));
+    assert!(result(&mut trio, leader).is_err());
+    disk.set_space(None);
+    assert!(trio.members[leader].answers[&held].is_ok());
+    begin(&mut trio, leader, others(leader)[0]);
+    assert_eq!(result(&mut trio, leader), Ok(()));
+    assert_is_sound(&mut trio, leader);
+}
+
+/// With nobody to hand over to, a sidelined member stays the leader, and has to take up its duties again.
+#[test]
+fn a_sidelined_leader_applies_what_it_has_skipped_and_expires_its_leases() {
+    let (disk, mut config) = (MemDisk::new(), config());
+    config.page_cache_bytes_max = 0;
+    let mut driver = Driver::open(&disk.shared(), &config, 1).unwrap();
+    assert!(driver.until_ready());
+    for request in large_value() {
+        driver.call(request).unwrap().unwrap();
+    }
+    driver.stop();
+    let mut driver = Driver::open(&disk.shared(), &config, 2).unwrap();
+    assert!(driver.until_ready());
+    let copy = copy_of(&driver, &disk, &config);
+    flip_large_value(&disk, &config);
+    driver.propose(InternalRaftRequest {
+        txn: Some(TxnRequest {
+            compare: vec![Compare {
+                key: "large".into(),
+                target: compare::CompareTarget::Value.into(),
+                target_union: Some(compare::TargetUnion::Value("other".into())),
+                ..Compare::default()
+            }],
+            ..TxnRequest::default()
+        }),
+        ..InternalRaftRequest::default()
+    });
+    driver.propose(grant(1, 5));
+    driver.advance(SECOND);
+    assert!(driver.member.shared.is_sidelined());
+    driver.queues.to_apply(copy);
+    driver.advance(SECOND);
+    assert!(!driver.member.shared.is_sidelined());
+    assert_eq!(driver.member.leases().iter().count(), 1);
+    assert!(driver.advance_until(|driver| driver.member.leases().iter().count() == 0));
+}

@@ -4,6 +4,20 @@ use super::{Mutant, mutant};
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
+        "self-repair: count the pause against the leases",
+        "crates/core/member/src/apply/repair.rs",
+        "self.replica.lessor.excuse_delay(pause.since, self.now, grace);",
+        "let _ = grace;",
+        "member/tests repair::",
+    ),
+    mutant(
+        "self-repair: let a replay fill the disk",
+        "crates/ops/backups/backup/src/replayer.rs",
+        "free < needed",
+        "free > needed && false",
+        "recovery/lib replay",
+    ),
+    mutant(
         "self-repair: leave the replay unsynced",
         "crates/ops/backups/recovery/src/replay.rs",
         "    replayer.finish().map_err(Error::Replay)?;",

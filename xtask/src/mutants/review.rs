@@ -160,8 +160,8 @@ pub const MUTANTS: &[Mutant] = &[
     mutant(
         "hold no WAL for a follower with a snapshot",
         "crates/core/member/src/shared/mod.rs",
-        "for_follower.unwrap_or(0)",
-        "for_follower.map_or(0, |_| 0)",
+        "for_copies.unwrap_or(0)",
+        "for_copies.map_or(0, |_| 0)",
         "member/lib segments_are_held",
     ),
     mutant(

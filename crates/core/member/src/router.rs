@@ -114,9 +114,11 @@ pub enum JobKind {
     Scrub,
     /// Writing, verifying or removing an index checkpoint.
     Checkpoint,
-    /// Opening the data file of a received snapshot, or bringing the copy for a repair up to date.
+    /// Opening the data file of a received snapshot.
     Install,
-    /// The last steps of a repair, for which the apply stage pauses. They are a commit of the data file in all but name.
+    /// Bringing the copy for a repair up to date, which needs a stack of [`state_machine::APPLY_STACK_BYTES`].
+    Repair,
+    /// Like `Repair`, but for the last steps, while the apply stage pauses. They amount to a commit of the data file.
     Exchange,
     /// A read of old WAL entries that a lagging follower is waiting for.
     CatchUpRead,

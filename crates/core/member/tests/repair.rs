@@ -93,7 +93,7 @@ fn assert_is_sound(trio: &mut Trio, at: usize) {
 fn a_member_serves_while_its_copy_catches_up_and_only_pauses_for_the_rest() {
     let (mut trio, leader) = start();
     damage(&mut trio, leader);
-    trio.members[leader].frozen_jobs = Some(JobKind::Install);
+    trio.members[leader].frozen_jobs = Some(JobKind::Repair);
     begin(&mut trio, leader, others(leader)[0]);
     (0..6).for_each(|_| trio.call(leader, put_sized("meanwhile", 1 << 20)));
 
@@ -123,9 +123,12 @@ fn a_lease_outlasts_a_pause_in_which_it_could_not_be_renewed() {
     trio.pass(SECOND);
     trio.members[leader].frozen_jobs = Some(JobKind::Exchange);
     begin(&mut trio, leader, others(leader)[0]);
-    trio.pass(2 * SECOND);
-    let renewal = trio.ask_renewal(leader, 1);
-    trio.pass(3 * SECOND);
+    // These keep the stage awake, so it can't tell from the time alone that it has been away.
+    let mut renewal = 0;
+    for _ in 0..10 {
+        trio.pass(SECOND / 2);
+        renewal = trio.ask_renewal(leader, 1);
+    }
     assert_eq!(result(&mut trio, leader), Ok(()));
     trio.pass(SECOND / 2);
     assert_eq!(trio.renewal(leader, renewal), Some(Ok(Some(4))));
@@ -172,7 +175,7 @@ fn a_copy_that_is_ahead_waits_for_the_entries_or_gives_way_to_a_snapshot() {
 fn a_member_goes_on_with_its_damaged_file_if_the_copy_fails() {
     let (mut trio, leader) = start();
     damage(&mut trio, leader);
-    trio.members[leader].frozen_jobs = Some(JobKind::Install);
+    trio.members[leader].frozen_jobs = Some(JobKind::Repair);
     begin(&mut trio, leader, others(leader)[0]);
     trio.call(leader, put_sized("meanwhile", 1 << 20));
     trio.pass(SECOND);

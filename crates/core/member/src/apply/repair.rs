@@ -7,36 +7,24 @@
 //! Until the exchange, the copy is a temporary file that the next start removes.
 
 use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use api::clock::Instant;
-use disk::Disk;
-use mvcc::Store;
-use state_machine::{Machine, Quota};
+use state_machine::Machine;
 use types::{LogIndex, Term};
-use wal::{CommittedReader, snapfile};
 
 use super::compaction::Compaction;
 use super::data_file::log_space;
+use super::good_copy::{COMMIT_COST, Failure, cost, exchange};
 use super::{ApplyStage, Installing};
-use crate::config::Config;
-use crate::convert::{committed, raft_conf_state, raft_entry};
-use crate::data_file_opening::{
-    db_options, membership_repair, repair_membership, set_aside, storage_version, store_options,
-};
+use crate::convert::raft_conf_state;
+use crate::data_file_opening::{membership_repair, repair_membership, storage_version};
 use crate::error::{ApplyError, Error, Fatal};
-use crate::message::{GoodCopy, JobDone, JobResult, ToApply};
+use crate::message::{GoodCopy, JobDone, JobResult, LoadedCopy, ToApply};
 use crate::router::{Job, JobKind, Router};
 
 /// How often we look whether the WAL has synced the entries for the next round.
 const POLL_EVERY: Duration = Duration::from_millis(5);
-/// A round commits whenever it has applied entries of this [`cost`], since larger commits would delay the syncs of the WAL.
-/// The stage only pauses for a round that needs a single commit.
-const COMMIT_COST: usize = 4 << 20;
-/// Applying the smallest entry takes about as long as writing this many bytes.
-const ENTRY_COST: usize = 512;
 
 /// A repair that is under way.
 pub(super) struct Repair {
@@ -56,12 +44,6 @@ struct Pause {
     held: VecDeque<ToApply>,
 }
 
-/// The store in a good copy, which no reader sees yet.
-pub(crate) struct LoadedCopy {
-    machine: Machine,
-    reader: CommittedReader,
-}
-
 impl ApplyStage {
     pub(super) fn begin_repair(&mut self, source: GoodCopy, router: &dyn Router) {
         let (disk, config, path) = (self.disk.clone(), self.config.clone(), source.path.clone());
@@ -77,7 +59,7 @@ impl ApplyStage {
             backlog: 0,
             pause: None,
         });
-        copy_job(JobKind::Install, router, move || {
+        copy_job(JobKind::Repair, router, move || {
             LoadedCopy::open(&disk, &config, &path, options).map(Box::new)
         });
     }
@@ -120,9 +102,6 @@ impl ApplyStage {
 
     /// Starts the next round or the exchange, if the copy is waiting for that.
     pub(super) fn step_repair(&mut self, router: &dyn Router) {
-        if self.repair.is_none() {
-            return;
-        }
         let is_file_in_use = self.is_file_in_use();
         let store = self.replica.machine.store();
         let is_wanted = store.db().damage().is_some() && matches!(self.installing, Installing::Idle);
@@ -154,17 +133,15 @@ impl ApplyStage {
             true => copy_job(JobKind::Exchange, router, move || {
                 copy.advance(goal, false).map(|()| copy)
             }),
-            false => copy_job(JobKind::Install, router, move || {
+            false => copy_job(JobKind::Repair, router, move || {
                 copy.advance(goal, true).map(|()| copy)
             }),
         }
     }
 
     fn begin_exchange(&mut self, mut machine: Machine, router: &dyn Router) {
-        let (own, copied) = (
-            self.replica.machine.store().revision(),
-            machine.store().revision(),
-        );
+        let own = self.replica.machine.store().revision();
+        let copied = machine.store().revision();
         if own != copied && !self.shared.is_sidelined() {
             let reason = format!("the copy leads to revision {copied}, but the member has {own}");
             return self.end_repair(Err(reason), router);
@@ -173,11 +150,8 @@ impl ApplyStage {
         let Some(source) = self.repair.as_ref().map(|repair| repair.source.clone()) else {
             return;
         };
-        let (disk, config, unix_ms) = (
-            self.disk.clone(),
-            self.config.clone(),
-            self.shared.unix_ms(self.now),
-        );
+        let (disk, config) = (self.disk.clone(), self.config.clone());
+        let unix_ms = self.shared.unix_ms(self.now);
         let (index, _) = self.last_entry;
         router.job(Job::new(JobKind::Exchange, move |router: &dyn Router| {
             let exchanged = exchange(&disk, &config, &source, index, unix_ms, router);
@@ -227,102 +201,14 @@ impl ApplyStage {
     }
 }
 
-/// An estimate of the work that it takes to apply `entry`, in bytes.
-fn cost(entry: &raft::Entry) -> usize {
-    ENTRY_COST + entry.data.len()
-}
-
-/// Runs `work` on a stack that is large enough for any entry, and sends the copy back to the stage.
+/// Runs `work` in a job, and sends the copy back to the stage.
 fn copy_job(
     kind: JobKind,
     router: &dyn Router,
     work: impl FnOnce() -> Result<Box<LoadedCopy>, Failure> + Send + 'static,
 ) {
     router.job(Job::new(kind, move |router: &dyn Router| {
-        let thread = std::thread::Builder::new().stack_size(state_machine::APPLY_STACK_BYTES);
-        let copy = (thread.spawn(work).map_err(Failure::from)).and_then(|thread| {
-            thread
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
-        let result = JobResult::CopyAdvanced(copy.map_err(|error| error.to_string()));
+        let result = JobResult::CopyAdvanced(work().map_err(|error| error.to_string()));
         router.to_apply(ToApply::JobDone(JobDone(result)));
     }));
-}
-
-/// Whatever goes wrong with a copy, the member goes on without it, and only the text is reported.
-type Failure = Box<dyn std::error::Error + Send + Sync>;
-
-impl LoadedCopy {
-    fn open(
-        disk: &Arc<dyn Disk>,
-        config: &Config,
-        path: &Path,
-        mut options: state_machine::Options,
-    ) -> Result<LoadedCopy, Failure> {
-        let db = bbolt::Db::open(disk, path, db_options(config))?;
-        db.find_free_pages()?;
-        options.quota = Quota::UNLIMITED;
-        let (store, _) = Store::open(db, store_options(config))?;
-        let mut copy = LoadedCopy {
-            machine: Machine::restore(store, options)?,
-            reader: CommittedReader::new(disk.clone(), config.wal_dir()),
-        };
-        copy.commit(true)?;
-        Ok(copy)
-    }
-
-    /// Applies the entries up to `goal`, which must be committed and in the WAL. If there is no time to finish the
-    /// compactions (`compacts`), the stage does that later.
-    fn advance(&mut self, goal: (LogIndex, Term), compacts: bool) -> Result<(), Failure> {
-        let (end, _) = self.machine.store().consistent();
-        if end == goal.0 {
-            return Ok(());
-        }
-        let entries = self.reader.read(end + 1, goal)?;
-        let mut uncommitted = 0;
-        for entry in entries.ok_or_else(|| format!("the WAL doesn't continue after entry {end}"))? {
-            let entry = raft_entry(entry?);
-            uncommitted += cost(&entry);
-            self.machine.apply(&committed(entry), |_| false)?;
-            if uncommitted > COMMIT_COST {
-                uncommitted = 0;
-                self.commit(compacts)?;
-            }
-        }
-        Ok(self.commit(compacts)?)
-    }
-
-    fn commit(&mut self, compacts: bool) -> Result<(), mvcc::Error> {
-        self.machine.publish();
-        let store = self.machine.store();
-        match compacts {
-            true => store.commit_and_compact(),
-            false => store.commit_now(),
-        }
-    }
-}
-
-/// Makes the copy, which ends with the entry `index`, the data file.
-fn exchange(
-    disk: &Arc<dyn Disk>,
-    config: &Config,
-    copy: &GoodCopy,
-    index: LogIndex,
-    unix_ms: u64,
-    router: &dyn Router,
-) -> Result<(), Error> {
-    let rename = |from: &Path, to: PathBuf| {
-        let renamed = disk
-            .rename(from, &to)
-            .and_then(|()| disk::sync_parent(&**disk, &to));
-        renamed.map_err(|error| Error::io(&to, error)).map(|()| to)
-    };
-    let mut path = copy.path.clone();
-    if !copy.is_own_file {
-        // Under this name, a start after a crash finds the copy, and knows that the data file is missing on purpose.
-        path = rename(&path, snapfile::db_path(&config.snap_dir(), index))?;
-        set_aside(disk, config, aside::Reason::Repair, unix_ms, router)?;
-    }
-    rename(&path, config.db_path()).map(drop)
 }

@@ -286,6 +286,12 @@ pub struct GoodCopy {
     pub is_own_file: bool,
 }
 
+/// The store in a good copy, which no reader sees yet.
+pub(crate) struct LoadedCopy {
+    pub(crate) machine: Machine,
+    pub(crate) reader: wal::CommittedReader,
+}
+
 /// The result of a job of the apply stage.
 pub struct JobDone(pub(crate) JobResult);
 
@@ -303,7 +309,7 @@ pub(crate) enum JobResult {
     /// The store was loaded from a snapshot that this member received.
     Installed(Result<Box<Machine>, crate::error::Error>),
     /// The copy for a repair has been loaded, or has applied more entries.
-    CopyAdvanced(Result<Box<crate::apply::LoadedCopy>, String>),
+    CopyAdvanced(Result<Box<LoadedCopy>, String>),
     /// That copy has become the data file.
     Exchanged(Result<Box<Machine>, crate::error::Error>),
 }

@@ -418,10 +418,12 @@ impl Shared {
             return 0;
         }
         let max = FOLLOWER_HOLD_BYTES_MIN.max(2 * data_file_bytes) / wal::SEGMENT_BYTES;
-        let holds = [&self.follower_index, &self.repair_index].map(|index| index.load(Ordering::SeqCst));
-        let counts =
-            (holds.into_iter().filter(|index| *index != 0)).map(|index| segments.since(LogIndex(index)));
-        (counts.filter(|count| *count as u64 <= max)).fold(self.held_segments(segments), usize::max)
+        let held_for = |index: &AtomicU64| match index.load(Ordering::SeqCst) {
+            0 => None,
+            index => Some(segments.since(LogIndex(index))).filter(|count| *count as u64 <= max),
+        };
+        let for_copies = held_for(&self.follower_index).max(held_for(&self.repair_index));
+        self.held_segments(segments).max(for_copies.unwrap_or(0))
     }
 
     /// The highest applied index, 0 before the first entry.
@@ -637,5 +639,8 @@ mod tests {
                 [expected, expected, 0]
             );
         }
+        shared.raft_status.set_full_disks(false, false);
+        shared.hold_wal_for_repair(Some(LogIndex(850)));
+        assert_eq!(shared.needed_segments(&segments, 0, None), 12);
     }
 }

@@ -150,6 +150,8 @@ pub struct DriverOptions {
     pub large_reads: Pool,
     /// Threads for long jobs.
     pub long: Pool,
+    /// The thread that brings the copy for a repair up to date. Clients may wait for it, so it takes no other jobs.
+    pub repairs: Pool,
     /// Threads for password hashing. There is one for every two cores, so that guessed passwords can't take all the CPU
     /// time. They keep the normal priority, or other programs on a busy machine would make logins time out.
     pub passwords: Pool,
@@ -310,6 +312,7 @@ impl Driver {
         self.options.reads.close();
         self.options.large_reads.close();
         self.options.long.close();
+        self.options.repairs.close();
         self.options.passwords.close();
         if let Some(timer) = self.timer.get() {
             timer.unpark();

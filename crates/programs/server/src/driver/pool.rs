@@ -26,23 +26,35 @@ struct Shared {
 impl Pool {
     /// Starts a pool with normal priority.
     pub fn start(name: &str, threads: usize) -> std::io::Result<Pool> {
-        Pool::start_with(name, threads, 0)
+        Pool::start_with(name, threads, 0, thread::Builder::new)
+    }
+
+    /// Starts one thread whose stack is large enough to apply entries.
+    pub fn start_for_entries(name: &str) -> std::io::Result<Pool> {
+        Pool::start_with(name, 1, 0, || {
+            thread::Builder::new().stack_size(state_machine::APPLY_STACK_BYTES)
+        })
     }
 
     /// Starts a low-priority pool. When one of its threads competes with a normal thread for a core, it gets about a
     /// third of the CPU time.
     pub fn start_in_background(name: &str, threads: usize) -> std::io::Result<Pool> {
-        Pool::start_with(name, threads, 3)
+        Pool::start_with(name, threads, 3, thread::Builder::new)
     }
 
-    fn start_with(name: &str, threads: usize, niceness: i32) -> std::io::Result<Pool> {
+    fn start_with(
+        name: &str,
+        threads: usize,
+        niceness: i32,
+        builder: fn() -> thread::Builder,
+    ) -> std::io::Result<Pool> {
         let shared = Arc::new(Shared {
             queue: Mutex::default(),
             parker: WorkerParker::default(),
         });
         for _ in 0..threads {
             let shared = shared.clone();
-            thread::Builder::new().name(name.to_string()).spawn(move || {
+            builder().name(name.to_string()).spawn(move || {
                 if niceness != 0 {
                     // On Linux the nice value belongs to the thread. If the call fails, the jobs run at normal
                     // priority.

@@ -123,8 +123,9 @@ impl Router for Driver {
 
     fn job(&self, job: Job) {
         let pool = match job.kind {
-            JobKind::Read | JobKind::CatchUpRead | JobKind::Spare | JobKind::Exchange => &self.options.reads,
+            JobKind::Read | JobKind::CatchUpRead | JobKind::Spare => &self.options.reads,
             JobKind::LargeRead => &self.options.large_reads,
+            JobKind::Repair | JobKind::Exchange => &self.options.repairs,
             JobKind::Password => &self.options.passwords,
             JobKind::Compact
             | JobKind::Hash

@@ -562,6 +562,7 @@ impl Opened {
             reads: Pool::start("read", READ_THREADS)?,
             large_reads: Pool::start_in_background("large-read", fronts.div_ceil(2).max(2))?,
             long: Pool::start("long", LONG_THREADS)?,
+            repairs: Pool::start_for_entries("repair")?,
             passwords: Pool::start("password", fronts)?,
         };
         let driver = Driver::start(self.member, mailboxes.clone(), options)?;

@@ -152,7 +152,13 @@ impl Db {
     /// Opens the file, and creates it if it does not exist. [`Error::Locked`] means that another process has
     /// the file open; try again later.
     pub fn open(disk: &Arc<dyn Disk>, path: &Path, options: Options) -> Result<Db, Error> {
-        let opened = open::open(disk, path, &options)?;
+        Db::open_as(disk, path, path, options)
+    }
+
+    /// Like [`Db::open`], for a file that is going to be renamed to `name`. Later errors call it that.
+    pub fn open_as(disk: &Arc<dyn Disk>, path: &Path, name: &Path, options: Options) -> Result<Db, Error> {
+        let mut opened = open::open(disk, path, &options)?;
+        opened.pager.path = name.to_owned();
         let is_new = opened.meta.txid <= 1;
         let free_pages_unknown = opened.meta.freelist.is_none() && !options.read_only;
         let mut space = Space::new(opened.meta.high_water);

@@ -4,10 +4,10 @@ use super::{Mutant, mutant};
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
-        "self-repair: count the pause against the leases",
+        "self-repair: take snapshots that the copy lacks",
         "crates/core/member/src/apply/repair.rs",
-        "self.replica.lessor.excuse_delay(pause.since, self.now, grace);",
-        "let _ = grace;",
+        "self.commits.hold_snapshots(true);",
+        "",
         "member/tests repair::",
     ),
     mutant(

@@ -118,7 +118,7 @@ pub enum JobKind {
     Install,
     /// Bringing the copy for a repair up to date, which needs a stack of [`state_machine::APPLY_STACK_BYTES`].
     Repair,
-    /// Like `Repair`, but for the last steps, while the apply stage pauses. They amount to a commit of the data file.
+    /// Making that copy the data file, which amounts to a commit.
     Exchange,
     /// A read of old WAL entries that a lagging follower is waiting for.
     CatchUpRead,

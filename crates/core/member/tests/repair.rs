@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::etcdserverpb::{Compare, InternalRaftRequest, TxnRequest, compare};
-use disk::mem::MemDisk;
+use disk::mem::{CrashMode, MemDisk};
 use disk::{Disk, Open};
 use member::{Config, GoodCopy, JobKind, Router, ToApply};
 
@@ -58,7 +58,7 @@ fn copy_of(source: &Driver, disk: &MemDisk, config: &Config) -> ToApply {
     (file.write_at(&Vec::from_iter(chunks.map(Result::unwrap)).concat(), 0)).unwrap();
     ToApply::Repair(GoodCopy {
         path,
-        is_own_file: false,
+        keep_as: Some(config.snap_dir().join("db.broken")),
     })
 }
 
@@ -90,53 +90,61 @@ fn assert_is_sound(trio: &mut Trio, at: usize) {
 }
 
 #[test]
-fn a_member_serves_while_its_copy_catches_up_and_only_pauses_for_the_rest() {
+fn a_leader_serves_during_every_step_of_its_repair_and_keeps_its_timers() {
     let (mut trio, leader) = start();
     damage(&mut trio, leader);
+    trio.call(leader, grant(1, 100));
     trio.members[leader].frozen_jobs = Some(JobKind::Repair);
     begin(&mut trio, leader, others(leader)[0]);
-    (0..6).for_each(|_| trio.call(leader, put_sized("meanwhile", 1 << 20)));
+    (0..18).for_each(|_| trio.call(leader, put_sized("meanwhile", 1 << 20)));
 
-    // That backlog is too large for a pause, so the copy has it before the exchange begins.
+    // That is too much to keep in memory, so the copy has it before the exchange begins.
     trio.members[leader].frozen_jobs = Some(JobKind::Exchange);
-    trio.until("it pauses", |trio| {
+    trio.until("the exchange", |trio| {
         trio.members[leader].has_job(JobKind::Exchange)
     });
     let copy = trio.configs[leader].snap_dir().join("db.tmp.copy");
-    assert!(trio.disks[leader].metadata(&copy).unwrap().unwrap().len > 6 << 20);
-    let held = trio.members[leader].propose(put_sized("held", 10));
-    trio.pass(SECOND);
-    assert!(!trio.members[leader].answers.contains_key(&held));
+    assert!(trio.disks[leader].metadata(&copy).unwrap().unwrap().len > 18 << 20);
+    trio.call(leader, put_sized("during the exchange", 10));
+    trio.pass(5 * SECOND);
 
     assert_eq!(result(&mut trio, leader), Ok(()));
-    assert!(trio.members[leader].answers[&held].is_ok());
     assert_eq!(trio.leader(), leader);
+    assert!(trio.remaining(leader, 1).is_some_and(|left| left <= 95));
     assert_is_sound(&mut trio, leader);
 }
 
+/// etcd refuses a directory without a data file, or with one that is older than the newest snapshot.
 #[test]
-fn a_lease_outlasts_a_pause_in_which_it_could_not_be_renewed() {
-    let (mut trio, leader) = start();
-    damage(&mut trio, leader);
-    trio.call(leader, grant(1, 4));
-    trio.call(leader, grant(2, 100));
-    trio.pass(SECOND);
-    trio.members[leader].frozen_jobs = Some(JobKind::Exchange);
-    begin(&mut trio, leader, others(leader)[0]);
-    // These keep the stage awake, so it can't tell from the time alone that it has been away.
-    let mut renewal = 0;
-    for _ in 0..10 {
-        trio.pass(SECOND / 2);
-        renewal = trio.ask_renewal(leader, 1);
+fn a_crash_during_the_exchange_leaves_a_data_file_that_is_new_enough() {
+    for seed in 0..40 {
+        let (mut trio, leader) = start();
+        damage(&mut trio, leader);
+        trio.members[leader].frozen_jobs = Some(JobKind::Repair);
+        begin(&mut trio, leader, others(leader)[0]);
+        (0..15).for_each(|_| trio.call(leader, put_sized("meanwhile", 10)));
+        trio.members[leader].frozen_jobs = Some(JobKind::Exchange);
+        trio.until("the exchange", |trio| {
+            trio.members[leader].has_job(JobKind::Exchange)
+        });
+        let (disk, config) = (trio.disks[leader].clone(), trio.configs[leader].clone());
+        disk.stop_at(disk.steps() + 1 + seed % 4);
+        trio.members[leader].frozen_jobs = None;
+        trio.members[leader].turn();
+        let disk = disk.crash(seed, CrashMode::Torn);
+        assert!(disk.metadata(&config.db_path()).unwrap().is_some(), "seed {seed}");
+        let db = bbolt::Db::open(&disk.shared(), &config.db_path(), Default::default()).unwrap();
+        let (index, _) = mvcc::schema::consistent_index(&db.snapshot()).unwrap();
+        let (snapshots, _) = wal::valid_snapshot_records(&disk, &config.wal_dir()).unwrap();
+        assert!(
+            snapshots.iter().all(|snapshot| snapshot.index <= index),
+            "seed {seed}"
+        );
     }
-    assert_eq!(result(&mut trio, leader), Ok(()));
-    trio.pass(SECOND / 2);
-    assert_eq!(trio.renewal(leader, renewal), Some(Ok(Some(4))));
-    assert!(trio.remaining(leader, 2) < Some(96));
 }
 
 #[test]
-fn a_member_does_not_pause_while_a_commit_of_the_damaged_file_hangs() {
+fn the_exchange_waits_for_a_commit_of_the_damaged_file() {
     let (mut trio, leader) = start();
     let [at, _] = others(leader);
     damage(&mut trio, at);
@@ -146,6 +154,7 @@ fn a_member_does_not_pause_while_a_commit_of_the_damaged_file_hangs() {
     begin(&mut trio, at, leader);
     trio.pass(SECOND);
     trio.call(at, put_sized("meanwhile", 10));
+    assert_eq!(*trio.members[at].queues.repaired.borrow(), None);
     trio.members[at].file_is_frozen = false;
     assert_eq!(result(&mut trio, at), Ok(()));
     assert_is_sound(&mut trio, at);
@@ -172,24 +181,22 @@ fn a_copy_that_is_ahead_waits_for_the_entries_or_gives_way_to_a_snapshot() {
 }
 
 #[test]
-fn a_member_goes_on_with_its_damaged_file_if_the_copy_fails() {
+fn a_member_goes_on_with_its_damaged_file_if_the_exchange_fails() {
     let (mut trio, leader) = start();
     damage(&mut trio, leader);
-    trio.members[leader].frozen_jobs = Some(JobKind::Repair);
-    begin(&mut trio, leader, others(leader)[0]);
-    trio.call(leader, put_sized("meanwhile", 1 << 20));
-    trio.pass(SECOND);
     trio.members[leader].frozen_jobs = Some(JobKind::Exchange);
-    trio.until("it pauses", |trio| {
+    begin(&mut trio, leader, others(leader)[0]);
+    trio.until("the exchange", |trio| {
         trio.members[leader].has_job(JobKind::Exchange)
     });
-    let held = trio.members[leader].propose(put_sized("held", 10));
-    trio.pass(SECOND);
-    let disk = trio.disks[leader].clone();
-    disk.set_space(Some(disk.used_bytes() + 100_000));
+    let (disk, snap_dir) = (trio.disks[leader].clone(), trio.configs[leader].snap_dir());
+    disk.remove_file(&snap_dir.join("db.tmp.copy")).unwrap();
     assert!(result(&mut trio, leader).is_err());
-    disk.set_space(None);
-    assert!(trio.members[leader].answers[&held].is_ok());
+    disk.remove_file(&snap_dir.join("db.broken")).unwrap();
+    let snapshots = trio.logged(leader, "triggering snapshot");
+    (0..15).for_each(|_| trio.call(leader, put_sized("meanwhile", 10)));
+    trio.pass(SECOND);
+    assert!(trio.logged(leader, "triggering snapshot") > snapshots);
     begin(&mut trio, leader, others(leader)[0]);
     assert_eq!(result(&mut trio, leader), Ok(()));
     assert_is_sound(&mut trio, leader);
@@ -197,7 +204,7 @@ fn a_member_goes_on_with_its_damaged_file_if_the_copy_fails() {
 
 /// With nobody to hand over to, a sidelined member stays the leader, and has to take up its duties again.
 #[test]
-fn a_sidelined_leader_applies_what_it_has_skipped_and_expires_its_leases() {
+fn a_sidelined_leader_comes_back_with_the_skipped_entries_but_without_its_tokens() {
     let (disk, mut config) = (MemDisk::new(), config());
     config.page_cache_bytes_max = 0;
     let mut driver = Driver::open(&disk.shared(), &config, 1).unwrap();
@@ -225,9 +232,12 @@ fn a_sidelined_leader_applies_what_it_has_skipped_and_expires_its_leases() {
     driver.propose(grant(1, 5));
     driver.advance(SECOND);
     assert!(driver.member.shared.is_sidelined());
+    let shared = driver.member.shared.clone();
+    shared.tokens.grant("user".into(), "token".into(), driver.now);
     driver.queues.to_apply(copy);
     driver.advance(SECOND);
-    assert!(!driver.member.shared.is_sidelined());
+    assert!(!shared.is_sidelined());
+    assert_eq!(shared.tokens.use_token("token", driver.now), None);
     assert_eq!(driver.member.leases().iter().count(), 1);
     assert!(driver.advance_until(|driver| driver.member.leases().iter().count() == 0));
 }

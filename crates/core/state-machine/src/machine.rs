@@ -166,6 +166,12 @@ impl Machine {
         }
     }
 
+    /// Takes over what `old`, which has the same state, only knows in memory. See [`Auth::has_replaced`].
+    pub fn take_over_logins(&mut self, old: &Machine) {
+        Arc::make_mut(&mut self.shared.auth).added_at = old.shared.auth.added_at.clone();
+        self.shared_changed = true;
+    }
+
     /// Replaces [`Options::quota`]. It only decides responses and [`Effect::RaiseNoSpace`], and never what is stored.
     pub fn set_quota(&mut self, quota: Quota) {
         self.options.quota = quota;

@@ -420,20 +420,14 @@ impl Store {
         }
     }
 
-    /// Commits all changes on this thread, and publishes the result. No commit job may be unfinished.
-    pub fn commit_now(&mut self) -> Result<(), Error> {
-        if let Some(job) = self.take_commit(true) {
-            self.committed(job.run())?;
-            // The previous view pins the pages that this commit has replaced.
-            self.publish();
-        }
-        Ok(())
-    }
-
-    /// Like [`Store::commit_now`], but also finishes all compactions.
+    /// Commits all changes and finishes all compactions on this thread. No commit job may be unfinished.
     pub fn commit_and_compact(&mut self) -> Result<(), Error> {
         loop {
-            self.commit_now()?;
+            if let Some(job) = self.take_commit(true) {
+                self.committed(job.run())?;
+                // Publish a new view, because the previous view pins the pages that this commit replaced.
+                self.publish();
+            }
             if !self.is_compacting() {
                 return Ok(());
             }

@@ -776,6 +776,25 @@ fn a_sidelined_voter_of_two_is_repaired_without_a_restart() {
     cluster.agree(&[0, 1]);
 }
 
+/// The WAL's repair needs a snapshot, which a sidelined member doesn't take. So the data file has to come first.
+#[test]
+fn a_sidelined_member_whose_wal_is_damaged_too_repairs_both() {
+    let harness = Harness::find();
+    let mut cluster = start_beyond_repair(&harness, "damage-sidelined-wal", 0);
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &["--auto-repair-limit=1"]);
+    cluster.wait(0);
+    damage_wal(&cluster, 0);
+    damage(&cluster, 0);
+    cluster.try_ctl(1, &["txn"], COLD_TXN);
+    assert!(log_line(&mut cluster, 0, "repaired the data file").contains("the member m"));
+    wait_for_metric(&cluster, 0, "mainstay_wal_repairs_total 1");
+    let report = mainstay(&cluster, 0, "doctor");
+    assert!(!report.contains("job-failing"), "{report}");
+    cluster.restart(0, Stop::Kill);
+    cluster.agree(&cluster.all());
+}
+
 #[test]
 fn a_member_with_another_history_is_no_source() {
     meet_another_history("damage-history", 0);

@@ -7,9 +7,11 @@ use std::time::Duration;
 use disk::{Disk, Open};
 use member::{GoodCopy, ToApply};
 use recovery::Directories;
-use recovery::repair::{Obstacle, Repair, Sources, Witness, copy_own_file, find_damage, offer};
+use recovery::repair::{
+    Obstacle, Repair, Settings, Sources, Witness, copy_for, copy_own_file, find_damage, offer,
+};
 use state_machine::Member;
-use types::LogIndex;
+use types::{ClusterId, LogIndex};
 
 use crate::corruption_scenario::DiskHealth;
 use crate::coverage::Counter;
@@ -17,6 +19,9 @@ use crate::faults;
 use crate::node::{Node, Running};
 use crate::simulation::{Event, Simulation};
 use crate::wal_checker::WalContent;
+
+/// The name for a damaged file that has been replaced. A start removes it, since nobody is going to look at it.
+const KEPT: &str = "db.tmp.damaged";
 
 /// A copy that a running member is installing.
 pub struct Installing {
@@ -33,6 +38,13 @@ fn directories(node: &Node) -> Directories {
     }
 }
 
+fn settings(node: &Node) -> Settings {
+    Settings {
+        repairs_max: usize::MAX,
+        checkpoint_persist: node.config.lease_checkpoint_persist,
+    }
+}
+
 /// Gets a good copy for a running member that knows of damage, and has the member install it.
 pub(crate) fn begin_while_running(sim: &mut Simulation, node_index: usize) {
     let node = &sim.nodes[node_index];
@@ -44,21 +56,29 @@ pub(crate) fn begin_while_running(sim: &mut Simulation, node_index: usize) {
         return;
     };
     let (dirs, incarnation) = (directories(node), node.incarnation);
-    let rows = running.member.views.load().db.clone();
+    let (shared, view) = (&running.member.shared, running.member.views.load());
+    let member = recovery::repair::Running {
+        member_id: shared.member_id,
+        cluster_id: ClusterId(shared.cluster_id),
+        members: shared.cluster_info().members.clone(),
+        rows: view.db.clone(),
+        committed: shared.last_entry(&view),
+    };
     // On a disk without damage, the member has met a read error, and those pass.
     let heals_disk = node.health.has_damaged_data_file();
     let path = match heals_disk {
-        true => Repair::new(&dirs, usize::MAX, 0)
-            .and_then(|repair| repair.copy_for(rows, &mut Peers { sim, node_index }))
-            .map(|copy| copy.path),
-        false => copy_own_file(&dirs, &rows),
+        true if shared.durable() < member.committed.0 => return,
+        true => {
+            copy_for(&dirs, settings(node), member, &mut Peers { sim, node_index }, 0).map(|copy| copy.path)
+        }
+        false => copy_own_file(&dirs, &member.rows),
     };
     let (Ok(path), Some(running)) = (path, &mut sim.nodes[node_index].running) else {
         return;
     };
     let copy = GoodCopy {
         path: path.clone(),
-        is_own_file: !heals_disk,
+        keep_as: heals_disk.then(|| path.with_file_name(KEPT)),
     };
     running.installing = Some(Installing { path, heals_disk });
     sim.trace.log(sim.now, format!("m{node_index} installs {copy:?}"));
@@ -77,6 +97,7 @@ pub(crate) fn end_while_running(sim: &mut Simulation, node_index: usize) -> bool
         return false;
     };
     drop(node.disk.remove_file(&installing.path));
+    drop(node.disk.remove_file(&installing.path.with_file_name(KEPT)));
     if result.is_ok() && installing.heals_disk {
         node.health = DiskHealth::Healthy;
     }
@@ -106,9 +127,10 @@ pub(crate) fn attempt(sim: &mut Simulation, node_index: usize) -> bool {
     if !sim.settling && sim.rng.u8(..3) == 0 {
         node.disk.stop_at(node.disk.steps() + sim.rng.u64(1..30));
     }
+    let settings = settings(node);
     let before = WalContent::read(&node.disk, &dirs.wal_dir());
     let run = |repair: Repair<'_>| repair.run(&mut Peers { sim, node_index }, 0);
-    let outcome = Repair::new(&dirs, usize::MAX, 0).and_then(run);
+    let outcome = Repair::new(&dirs, settings, 0).and_then(run);
     let disk = sim.nodes[node_index].disk.clone();
     if let Some(promise) = before.violated_by(&WalContent::read(&disk, &dirs.wal_dir())) {
         sim.fail(format!("the repair of m{node_index} breaks a promise: {promise}"));

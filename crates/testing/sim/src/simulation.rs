@@ -941,14 +941,14 @@ impl Simulation {
             view.applied_index
         };
         for line in lines {
-            if line.msg == "published local member to cluster through raft"
+            let is_back = line.msg == "this member serves data again";
+            if (is_back || line.msg == "published local member to cluster through raft")
                 && let Some(running) = &mut self.nodes[node_index].running
             {
                 running.tokens_since = view.applied_index;
             }
-            if line.msg == "this member serves data again" {
+            if is_back {
                 self.trace.count(Counter::SidelinedMembersBack);
-                self.snapshot_installed(node_index, view.applied_index);
             }
             if line.msg == "applied snapshot" {
                 for watcher in &mut self.watchers {

@@ -11,7 +11,7 @@ use gocompat::log::{Log, LogLine};
 use mvcc::{CheckpointError, Rev};
 use types::Revision;
 
-use super::{ApplyStage, Installing};
+use super::ApplyStage;
 use crate::error::ApplyError;
 use crate::message::{CheckpointDone, JobDone, JobResult, ToApply};
 use crate::router::{Job, JobKind, Router};
@@ -24,7 +24,7 @@ const SCAN_FACTOR: u64 = 8;
 const RETRY_AFTER: Duration = Duration::from_secs(3600);
 /// A damaged file can't be loaded without a recent checkpoint, so that is worth many more attempts.
 const DAMAGED_RETRY_AFTER: Duration = Duration::from_secs(3);
-const TASK: &str = "save an index checkpoint";
+pub(super) const TASK: &str = "save an index checkpoint";
 
 #[derive(Default)]
 pub(super) struct Checkpoints {
@@ -79,10 +79,10 @@ impl Checkpoints {
 impl ApplyStage {
     /// Starts the next job, if any. All applied entries must have been published.
     pub(super) fn step_checkpoints(&mut self, router: &dyn Router) {
-        let state = &mut self.checkpoints;
-        if state.is_busy || self.stopping || !matches!(self.installing, Installing::Idle) {
+        if self.checkpoints.is_busy || self.stopping || self.is_file_leaving() {
             return;
         }
+        let state = &mut self.checkpoints;
         if let (Some(from), Some(loaded)) = (state.unverified, state.current) {
             return self.verify_rows(from, loaded.revision, router);
         }

@@ -47,8 +47,10 @@ pub(super) struct CommitSchedule {
     waiting: Vec<Waiting>,
     /// Work that is waiting for the commit in progress.
     in_flight: Vec<Waiting>,
-    /// Set while a received snapshot is replacing the data file. No commit may begin in that time.
+    /// Set while the data file is being replaced. No commit may begin in that time.
     frozen: bool,
+    /// Set while a snapshot has to wait for the end of a repair.
+    holds_snapshots: bool,
     /// A commit that is held back until the local WAL is durable up to the given index.
     gated: Option<(LogIndex, CommitJob)>,
     /// Whether the last commit found the disk full.
@@ -145,6 +147,7 @@ impl CommitSchedule {
             waiting: Vec::new(),
             in_flight: Vec::new(),
             frozen: false,
+            holds_snapshots: false,
             gated: None,
             full: false,
             overloaded: false,
@@ -177,6 +180,10 @@ impl CommitSchedule {
 
     pub(super) fn freeze(&mut self, frozen: bool) {
         self.frozen = frozen;
+    }
+
+    pub(super) fn hold_snapshots(&mut self, holds: bool) {
+        self.holds_snapshots = holds;
     }
 
     pub(super) fn next_wake(&self) -> Option<Instant> {
@@ -222,7 +229,7 @@ impl CommitSchedule {
             self.due = Some(until.min(now + INTERVAL));
             self.trickle.1 = pending.ops;
         }
-        let wanted = matches!(self.snapshot, SnapshotState::Wanted);
+        let wanted = matches!(self.snapshot, SnapshotState::Wanted) && !self.holds_snapshots;
         // On a full disk, client requests and defragmentations still trigger a commit immediately, so that they fail
         // fast. Replies to a compaction can wait for the next scheduled retry.
         let urgent = |waiting: &Waiting| !self.full || !matches!(waiting, Waiting::Compacted(_));

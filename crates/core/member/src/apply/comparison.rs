@@ -34,6 +34,7 @@ use crate::policy::hash_comparison::{Standing, standing};
 use crate::router::{Job, JobKind, Router};
 use crate::shared::Shared;
 
+pub(super) const TASK: &str = "compare the data";
 /// We wait for the others' reports twice as long as our own has taken, plus this. A later one still counts.
 const REPORT_PATIENCE: Duration = Duration::from_secs(3);
 /// Unless the members agree, we compare again after a pause that doubles from the first of these to the second.
@@ -365,9 +366,7 @@ impl ApplyStage {
         if let Ok(None) = done.result {
             return digest_step(done.index, done.digester, router);
         }
-        self.shared
-            .chores
-            .report("compare the data", &done.result, router);
+        self.shared.chores.report(TASK, &done.result, router);
         let digest = done.result.unwrap_or_default();
         let report = Report {
             index: done.index.0,

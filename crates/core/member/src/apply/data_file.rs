@@ -10,8 +10,8 @@ use gocompat::log::LogLine;
 use state_machine::ReplyAfter;
 use types::{LogIndex, Term};
 
+use super::ApplyStage;
 use super::commit_schedule::{Ended, Waiting};
-use super::{ApplyStage, Installing};
 use crate::convert::raft_conf_state;
 use crate::error::{ApplyError, invariant};
 use crate::measure::{Measure, Work};
@@ -41,12 +41,9 @@ impl ApplyStage {
     /// Fails if the data file has been removed or replaced, so that a restart would not find it. Skips the check while
     /// another thread may be changing the file.
     pub(super) fn check_data_file(&mut self) -> Result<(), ApplyError> {
+        let is_leaving = self.is_file_leaving();
         let store = self.replica.machine.store();
-        if store.is_committing()
-            || self.defrag.is_stepping()
-            || self.scrubbing.is_stepping()
-            || !matches!(self.installing, Installing::Idle)
-        {
+        if store.is_committing() || self.defrag.is_stepping() || self.scrubbing.is_stepping() || is_leaving {
             return Ok(());
         }
         let checked = store.db().check_in_place(&self.config.db_path());

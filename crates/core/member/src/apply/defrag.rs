@@ -16,8 +16,8 @@ use gocompat::human_bytes;
 use gocompat::log::{Log, LogLine};
 use types::{LogIndex, Revision};
 
+use super::ApplyStage;
 use super::commit_schedule::Waiting;
-use super::{ApplyStage, Installing};
 use crate::config::Config;
 use crate::error::{ApplyError, Error};
 use crate::measure::{Measure, Work};
@@ -149,7 +149,7 @@ impl ApplyStage {
 
     /// Begins a background defragmentation and logs `why`, unless one is running. Returns whether it has begun.
     pub(super) fn shrink_in_background(&mut self, why: &'static str, router: &dyn Router) -> bool {
-        if self.is_defragmenting() || !matches!(self.installing, Installing::Idle) {
+        if self.is_defragmenting() || self.is_file_leaving() {
             return false;
         }
         router.log(with_sizes(LogLine::info(why), self.replica.machine.store().db()));
@@ -290,8 +290,8 @@ impl ApplyStage {
             return Some(Err(error::STOPPED));
         }
         let is_asked = !self.defrag.ids.is_empty();
-        if !matches!(self.installing, Installing::Idle) || (self.defrag.in_background && is_asked) {
-            // Start over, either because a snapshot is about to replace the data file or because a client has asked for
+        if self.is_file_leaving() || (self.defrag.in_background && is_asked) {
+            // Start over, either because the data file is about to be replaced or because a client has asked for
             // a defragmentation while the slow background run was in progress.
             self.restart_defragment();
             return None;

@@ -109,8 +109,6 @@ pub struct ApplyStage {
     /// The entry after which the next committed one must follow. After a restart, raft may deliver entries again that the
     /// store already contains, and the term is zero until the first has arrived.
     last_entry: (LogIndex, Term),
-    /// The inputs that the current call of `handle` has yet to process.
-    inputs: VecDeque<ToApply>,
     leadership: Leadership,
     replies: Replies,
     proposals: InternalProposals,
@@ -188,7 +186,6 @@ impl ApplyStage {
                 now,
             ),
             last_entry: (shared.applied(), Term::ZERO),
-            inputs: VecDeque::new(),
             views: parts.views,
             leadership: Leadership::default(),
             replies: Replies::new(shared.clone()),
@@ -237,11 +234,11 @@ impl ApplyStage {
                 .excuse_delay(self.now, now, self.config.election_timeout());
         }
         self.now = now;
+        let inputs: VecDeque<ToApply> = inputs.drain(..).collect();
         if self.failed {
-            return inputs.clear();
+            return;
         }
-        self.inputs.extend(inputs.drain(..));
-        if let Err(error) = self.handle_all(router) {
+        if let Err(error) = self.handle_all(inputs, router) {
             let fatal = error.into_fatal(&self.shared.data_file);
             self.failed = true;
             router.log(LogLine::new(Level::Error, "failed to apply").with("error", fatal.reason.clone()));
@@ -249,28 +246,20 @@ impl ApplyStage {
         }
     }
 
-    fn handle_all(&mut self, router: &dyn Router) -> Result<(), ApplyError> {
-        loop {
-            while let Some(input) = self.inputs.pop_front() {
-                let taken = match self.unless_paused(input) {
-                    None => Ok(()),
-                    Some(input) if self.shared.is_sidelined() => self.take_sidelined(input, router),
-                    Some(input) => self.take(input, router),
-                };
-                taken.or_else(|error| self.sideline_for(error, router))?;
+    fn handle_all(&mut self, inputs: VecDeque<ToApply>, router: &dyn Router) -> Result<(), ApplyError> {
+        for input in inputs {
+            if let Some(repair) = &mut self.repair {
+                repair.observe(&input);
             }
-            // A repair that fails here puts back the inputs that it has held.
-            self.step_repair(router);
-            if self.inputs.is_empty() {
-                break;
-            }
+            let taken = match self.shared.is_sidelined() {
+                true => self.take_sidelined(input, router),
+                false => self.take(input, router),
+            };
+            taken.or_else(|error| self.sideline_for(error, router))?;
         }
+        self.step_repair(router);
         if self.shared.is_sidelined() {
             self.step_install(router);
-            return Ok(());
-        }
-        if self.is_paused() {
-            self.publish(router);
             return Ok(());
         }
         self.publish(router);
@@ -284,10 +273,9 @@ impl ApplyStage {
         if !self.stopping {
             self.step_corruption_check(router);
         }
-        if matches!(self.installing, Installing::Idle) {
-            self.step_compaction(router);
-        } else {
-            self.step_install(router);
+        match self.is_file_leaving() {
+            true => self.step_install(router),
+            false => self.step_compaction(router),
         }
         self.step_checkpoints(router);
         self.step_commits(router)
@@ -306,8 +294,9 @@ impl ApplyStage {
         if self.failed {
             return None;
         }
-        if self.shared.is_sidelined() || self.is_paused() {
-            return self.next_repair_wake();
+        let repair = self.repair.as_ref().and_then(|repair| repair.next_wake(self.now));
+        if self.shared.is_sidelined() {
+            return repair;
         }
         if self.stopping {
             return self.commits.next_wake();
@@ -319,16 +308,14 @@ impl ApplyStage {
             Some(self.versions.next_wake()),
             self.proposals.next_wake(),
             self.commits.next_wake(),
-            // Compaction is suspended during a snapshot install, because the store is about to be replaced.
+            // Compaction is suspended if the store is about to be replaced.
             self.replica
                 .compaction
                 .next_wake()
-                .filter(|_| matches!(self.installing, Installing::Idle)),
+                .filter(|_| !self.is_file_leaving()),
             self.corruption.next_wake(),
             self.comparison.next_wake(),
-            self.scrubbing
-                .next_wake()
-                .filter(|_| matches!(self.installing, Installing::Idle)),
+            self.scrubbing.next_wake().filter(|_| !self.is_file_leaving()),
             self.leader_requests.next_wake(),
             self.replica.lessor.next_wake().filter(|_| !self.is_suspended),
             // A member with lease timers wakes up regularly even when idle. A long gap between calls of `handle` then always
@@ -338,7 +325,7 @@ impl ApplyStage {
             self.readiness.next_wake(),
             self.defrag.next_wake(),
             self.alarms.next_wake(),
-            self.next_repair_wake(),
+            repair,
             self.compactor.as_ref().and_then(Compactor::next_wake),
         ];
         timers.into_iter().flatten().min()
@@ -818,6 +805,8 @@ impl ApplyStage {
     /// Begins a graceful shutdown with a final commit. No more entries will arrive.
     fn stop(&mut self) {
         self.stopping = true;
+        // No exchange begins any more, and the final commit may wait for a snapshot.
+        self.commits.hold_snapshots(false);
         self.commits.wait(Waiting::Stop);
     }
 }

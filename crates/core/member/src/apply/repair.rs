@@ -1,95 +1,104 @@
-//! Replaces a damaged data file with a good copy while the member runs, so that a repair never costs the cluster a vote.
+//! Replaces a damaged data file with a good copy while the member runs, so that neither Raft nor a client has to wait.
 //!
 //! The driver gets and checks the copy (see `recovery::repair`). Background jobs then apply the entries that the copy lacks,
-//! which they read from the WAL, in rounds that get shorter. Meanwhile the stage goes on as before. It only *pauses* for the
-//! last round and for the exchange of the files, and to the rest of the member that pause looks like any other short stall.
+//! which they read from the WAL, in rounds that get shorter. Once the entries since the start of a round fit into memory, another
+//! job exchanges the files. The stage goes on with its old store all along, though it commits nothing during the exchange.
+//! Finally it applies the entries in memory to the copy too, and switches over.
 //!
-//! Until the exchange, the copy is a temporary file that the next start removes.
+//! Until the exchange, the copy is a temporary file that the next start removes. The stage takes no Raft snapshots during a
+//! repair, because a start needs a data file that is at least as new as the newest of them.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use api::clock::Instant;
 use state_machine::Machine;
-use types::{LogIndex, Term};
+use types::{LogIndex, Revision, Term};
 
 use super::compaction::Compaction;
 use super::data_file::log_space;
-use super::good_copy::{COMMIT_COST, Failure, cost, exchange};
+use super::good_copy::{BATCH_COST_MAX, Failure, cost, exchange};
 use super::{ApplyStage, Installing};
-use crate::convert::raft_conf_state;
+use crate::convert::{committed, raft_conf_state};
 use crate::data_file_opening::{membership_repair, repair_membership, storage_version};
-use crate::error::{ApplyError, Error, Fatal};
+use crate::error::{ApplyError, Fatal};
 use crate::message::{GoodCopy, JobDone, JobResult, LoadedCopy, ToApply};
 use crate::router::{Job, JobKind, Router};
 
 /// How often we look whether the WAL has synced the entries for the next round.
-const POLL_EVERY: Duration = Duration::from_millis(5);
+const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// A repair that is under way.
 pub(super) struct Repair {
     source: GoodCopy,
     /// The copy, unless a job has it.
     copy: Option<Box<LoadedCopy>>,
-    /// The entry with which the current round ends.
-    goal: (LogIndex, Term),
-    /// The [`cost`] of the entries that have arrived after `goal`.
-    backlog: usize,
-    pause: Option<Pause>,
+    round: Round,
+    is_exchanging: bool,
+    /// Whether a snapshot from the leader is replacing the damaged file, or has done so.
+    is_overtaken: bool,
 }
 
-struct Pause {
-    since: Instant,
-    /// The inputs that have arrived since then.
-    held: VecDeque<ToApply>,
+struct Round {
+    /// The entry with which it ends.
+    goal: (LogIndex, Term),
+    /// The member's own revision at that entry. A sidelined member only has that of an earlier one.
+    revision: Revision,
+    /// The entries that have arrived since, unless there have been too many.
+    backlog: Option<Vec<raft::Entry>>,
+    backlog_cost: usize,
+}
+
+impl Repair {
+    pub(super) fn is_exchanging(&self) -> bool {
+        self.is_exchanging
+    }
+
+    pub(super) fn next_wake(&self, now: Instant) -> Option<Instant> {
+        self.copy.as_ref().map(|_| now + POLL_EVERY)
+    }
+
+    /// Takes note of an input that the stage is about to process.
+    pub(super) fn observe(&mut self, input: &ToApply) {
+        let round = &mut self.round;
+        match (input, &mut round.backlog) {
+            (ToApply::Committed(batch), Some(backlog)) => {
+                backlog.extend_from_slice(&batch.entries);
+                round.backlog_cost += batch.entries.iter().map(cost).sum::<usize>();
+                if round.backlog_cost > BATCH_COST_MAX && !self.is_exchanging {
+                    round.backlog = None;
+                }
+            }
+            (ToApply::Install(_), _) => self.is_overtaken = true,
+            _ => {}
+        }
+    }
 }
 
 impl ApplyStage {
     pub(super) fn begin_repair(&mut self, source: GoodCopy, router: &dyn Router) {
+        assert!(self.repair.is_none(), "repairs must not overlap");
         let (disk, config, path) = (self.disk.clone(), self.config.clone(), source.path.clone());
         let options = self.replica.machine.options().clone();
-        assert!(
-            self.repair.is_none(),
-            "the driver waits for the end of each repair"
-        );
         self.repair = Some(Repair {
             source,
             copy: None,
-            goal: self.last_entry,
-            backlog: 0,
-            pause: None,
+            round: self.next_round(),
+            is_exchanging: false,
+            is_overtaken: self.is_file_leaving() || self.data_file().damage().is_none(),
         });
-        copy_job(JobKind::Repair, router, move || {
+        self.commits.hold_snapshots(true);
+        copy_job(router, move || {
             LoadedCopy::open(&disk, &config, &path, options).map(Box::new)
         });
     }
 
-    pub(super) fn is_paused(&self) -> bool {
-        self.repair.as_ref().is_some_and(|repair| repair.pause.is_some())
-    }
-
-    pub(super) fn next_repair_wake(&self) -> Option<Instant> {
-        self.repair.as_ref()?.copy.as_ref()?;
-        Some(self.now + POLL_EVERY)
-    }
-
-    /// Returns `input`, unless it has to wait for the end of the pause.
-    pub(super) fn unless_paused(&mut self, input: ToApply) -> Option<ToApply> {
-        let Some(repair) = &mut self.repair else {
-            return Some(input);
-        };
-        match (&mut repair.pause, &input) {
-            (_, ToApply::JobDone(JobDone(JobResult::CopyAdvanced(_) | JobResult::Exchanged(_)))) => {}
-            (Some(pause), _) => {
-                pause.held.push_back(input);
-                return None;
-            }
-            (None, ToApply::Committed(batch)) => {
-                repair.backlog += batch.entries.iter().map(cost).sum::<usize>()
-            }
-            (None, _) => {}
+    fn next_round(&mut self) -> Round {
+        Round {
+            goal: self.last_entry,
+            revision: self.replica.machine.store().revision(),
+            backlog: Some(Vec::new()),
+            backlog_cost: 0,
         }
-        Some(input)
     }
 
     /// Takes the copy back from a job.
@@ -100,74 +109,93 @@ impl ApplyStage {
         }
     }
 
-    /// Starts the next round or the exchange, if the copy is waiting for that.
     pub(super) fn step_repair(&mut self, router: &dyn Router) {
-        let is_file_in_use = self.is_file_in_use();
-        let store = self.replica.machine.store();
-        let is_wanted = store.db().damage().is_some() && matches!(self.installing, Installing::Idle);
-        let Some(repair) = &mut self.repair else { return };
-        let Some(copy) = &mut repair.copy else { return };
-        if !is_wanted || self.stopping {
-            let reason = "the member is stopping, or has received a snapshot";
-            return self.end_repair(Err(reason.to_owned()), router);
-        }
-        let (end, _) = copy.machine.store().consistent();
-        if end >= repair.goal.0 && repair.pause.is_none() {
-            let is_last_round = repair.backlog <= COMMIT_COST;
-            // The copy of another member may be ahead of us. And no client should wait for work on a damaged file.
-            if end > self.last_entry.0 || (is_last_round && is_file_in_use) {
-                return;
-            }
-            (repair.goal, repair.backlog) = (self.last_entry, 0);
-            repair.pause = is_last_round.then(|| Pause {
-                since: self.now,
-                held: VecDeque::new(),
-            });
-        }
-        let (goal, is_paused) = (repair.goal, repair.pause.is_some());
-        let Some(mut copy) = repair.copy.take_if(|_| self.shared.durable() >= goal.0) else {
+        let Some(mut repair) = self.repair.take() else {
             return;
         };
-        match is_paused {
-            true if end == goal.0 => self.begin_exchange(copy.machine, router),
-            true => copy_job(JobKind::Exchange, router, move || {
-                copy.advance(goal, false).map(|()| copy)
-            }),
-            false => copy_job(JobKind::Repair, router, move || {
-                copy.advance(goal, true).map(|()| copy)
-            }),
+        match self.use_copy(&mut repair, router) {
+            Ok(()) => self.repair = Some(repair),
+            Err(reason) => self.end_repair(Err(reason), router),
         }
     }
 
-    fn begin_exchange(&mut self, mut machine: Machine, router: &dyn Router) {
-        let own = self.replica.machine.store().revision();
-        let copied = machine.store().revision();
-        if own != copied && !self.shared.is_sidelined() {
-            let reason = format!("the copy leads to revision {copied}, but the member has {own}");
-            return self.end_repair(Err(reason), router);
-        }
-        self.interrupt_defragment();
-        let Some(source) = self.repair.as_ref().map(|repair| repair.source.clone()) else {
-            return;
+    /// Starts the next round or the exchange, if the copy is ready for that.
+    fn use_copy(&mut self, repair: &mut Repair, router: &dyn Router) -> Result<(), String> {
+        let Some(mut copy) = repair.copy.take() else {
+            return Ok(());
         };
-        let (disk, config) = (self.disk.clone(), self.config.clone());
-        let unix_ms = self.shared.unix_ms(self.now);
-        let (index, _) = self.last_entry;
+        if repair.is_overtaken || self.stopping {
+            return Err("the member is stopping, or has received a snapshot".to_owned());
+        }
+        let (end, _) = copy.machine.store().consistent();
+        // The copy of another member may be ahead of us.
+        if end > repair.round.goal.0 || (end == repair.round.goal.0 && repair.round.backlog.is_none()) {
+            repair.round = self.next_round();
+        }
+        let Round { goal, revision, .. } = repair.round;
+        if end < goal.0 && self.shared.durable() >= goal.0 {
+            copy_job(router, move || copy.advance(goal).map(|()| copy));
+        } else if end != goal.0 || self.is_file_in_use() {
+            repair.copy = Some(copy);
+        } else {
+            let copied = copy.machine.store().revision();
+            if copied < revision || (copied > revision && !self.shared.is_sidelined()) {
+                return Err(format!(
+                    "the copy leads to revision {copied}, but the member has {revision}"
+                ));
+            }
+            repair.is_exchanging = true;
+            self.begin_exchange(copy.machine, repair.source.clone(), router);
+        }
+        Ok(())
+    }
+
+    fn begin_exchange(&mut self, machine: Machine, source: GoodCopy, router: &dyn Router) {
+        self.interrupt_defragment();
+        self.commits.freeze(true);
+        let (disk, data_file) = (self.disk.clone(), self.config.db_path());
         router.job(Job::new(JobKind::Exchange, move |router: &dyn Router| {
-            let exchanged = exchange(&disk, &config, &source, index, unix_ms, router);
-            let result = JobResult::Exchanged(exchanged.map(|()| Box::new(machine)));
-            router.to_apply(ToApply::JobDone(JobDone(result)));
+            let exchanged = exchange(&*disk, &source, &data_file).map(|()| Box::new(machine));
+            router.to_apply(ToApply::JobDone(JobDone(JobResult::Exchanged(exchanged))));
         }));
     }
 
-    /// Goes on with the store of the copy, which has become the data file.
+    /// Goes on with the store of the copy, if that has become the data file.
     pub(super) fn exchanged(
         &mut self,
-        machine: Result<Box<Machine>, Error>,
+        machine: std::io::Result<Box<Machine>>,
         router: &dyn Router,
     ) -> Result<(), ApplyError> {
-        // The damaged file may have been moved by now. The next start finishes the exchange.
-        let mut machine = *machine.map_err(|error| Fatal::new("repair of the data file", &error))?;
+        let backlog = self.repair.take().and_then(|repair| repair.round.backlog);
+        self.commits.freeze(!matches!(self.installing, Installing::Idle));
+        let result = match machine {
+            Ok(machine) => {
+                // The old store has lost its file, so not even a damaged page may merely sideline the member.
+                self.switch_to(*machine, backlog.unwrap_or_default(), router)
+                    .map_err(|error| error.into_fatal(&self.shared.data_file))?;
+                Ok(())
+            }
+            Err(error) => {
+                // We can only go on with the damaged file if that is still in its place.
+                self.check_data_file()?;
+                Err(format!("the files can't be exchanged: {error}"))
+            }
+        };
+        self.end_repair(result, router);
+        Ok(())
+    }
+
+    fn switch_to(
+        &mut self,
+        mut machine: Machine,
+        backlog: Vec<raft::Entry>,
+        router: &dyn Router,
+    ) -> Result<(), ApplyError> {
+        // Watchers have to get the events of the old store from there, since the new one publishes none for them.
+        self.publish(router);
+        for entry in backlog {
+            machine.apply(&committed(entry), |_| false)?;
+        }
         let conf_state = raft_conf_state(&self.replica.machine.membership().conf_state());
         let differences = membership_repair(&machine, &conf_state);
         repair_membership(&mut machine, &differences, router);
@@ -179,6 +207,7 @@ impl ApplyStage {
             self.replace_replica(machine, window, version, router);
         } else {
             // The state is the same, so the leases keep their timers.
+            machine.take_over_logins(&self.replica.machine);
             self.replica.machine = machine;
             self.replica.compaction = Compaction::new(self.now);
             self.replica.storage_version = version;
@@ -187,27 +216,19 @@ impl ApplyStage {
             log_space(router);
         }
         self.serve_new_file(router);
-        self.end_repair(Ok(()), router);
         Ok(())
     }
 
     fn end_repair(&mut self, result: Result<(), String>, router: &dyn Router) {
-        if let Some(pause) = self.repair.take().and_then(|repair| repair.pause) {
-            let grace = self.config.election_timeout();
-            self.replica.lessor.excuse_delay(pause.since, self.now, grace);
-            self.inputs = pause.held.into_iter().chain(self.inputs.drain(..)).collect();
-        }
+        self.repair = None;
+        self.commits.hold_snapshots(false);
         router.repair_ended(result);
     }
 }
 
 /// Runs `work` in a job, and sends the copy back to the stage.
-fn copy_job(
-    kind: JobKind,
-    router: &dyn Router,
-    work: impl FnOnce() -> Result<Box<LoadedCopy>, Failure> + Send + 'static,
-) {
-    router.job(Job::new(kind, move |router: &dyn Router| {
+fn copy_job(router: &dyn Router, work: impl FnOnce() -> Result<Box<LoadedCopy>, Failure> + Send + 'static) {
+    router.job(Job::new(JobKind::Repair, move |router: &dyn Router| {
         let result = JobResult::CopyAdvanced(work().map_err(|error| error.to_string()));
         router.to_apply(ToApply::JobDone(JobDone(result)));
     }));

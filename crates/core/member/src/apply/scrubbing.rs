@@ -13,8 +13,8 @@ use bbolt::{Protect, Scrub};
 use gocompat::log::{Level, LogLine};
 use types::{LogIndex, MemberId};
 
+use super::ApplyStage;
 use super::internal_proposals::InternalProposal;
-use super::{ApplyStage, Installing};
 use crate::config::Config;
 use crate::error::ApplyError;
 use crate::message::{JobDone, JobResult, Pass, ToApply};
@@ -30,7 +30,7 @@ const SCRUB_STEPS_MIN: u32 = 1000;
 /// A pause is at least this many times as long as its step, so that a slow disk is mostly left to the clients.
 const PAUSE_FACTOR: u32 = 9;
 const RETRY_AFTER: Duration = Duration::from_secs(60);
-const TASK: &str = "check the data file";
+pub(super) const TASK: &str = "check the data file";
 
 pub(super) struct Scrubbing {
     /// The pass that continues at `step_at`. Without one, a new scrub begins then.
@@ -109,11 +109,11 @@ impl ApplyStage {
     }
 
     pub(super) fn step_scrubbing(&mut self, router: &dyn Router) {
-        let state = &mut self.scrubbing;
-        let db = self.replica.machine.store().db();
-        if state.next_wake().is_none_or(|at| self.now < at) || !matches!(self.installing, Installing::Idle) {
+        if self.scrubbing.next_wake().is_none_or(|at| self.now < at) || self.is_file_leaving() {
             return;
         }
+        let state = &mut self.scrubbing;
+        let db = self.replica.machine.store().db();
         state.step_at = None;
         if db.damage().is_some() {
             return;

@@ -69,6 +69,8 @@ impl ApplyStage {
 
     /// Serves clients again, now that a sound store has been published.
     pub(super) fn end_sidelining(&mut self, router: &dyn Router) {
+        // We haven't seen which tokens were revoked meanwhile. No stream has lasted, and clients log in again by themselves.
+        self.shared.tokens.revoke(None);
         self.shared.set_readable(self.config.serves_before_ready);
         self.shared.set_sidelined(false);
         router.log(LogLine::info("this member serves data again"));
@@ -102,6 +104,7 @@ impl ApplyStage {
             self.shared
                 .set_cluster_info(ClusterInfo::of(&replica.machine, replica.storage_version));
         }
+        self.shared.set_followed(self.last_entry);
         router.to_raft(ToRaft::Applied {
             index: self.last_entry.0,
         });

@@ -19,9 +19,10 @@ use wal::snapfile;
 
 use super::commit_schedule::Waiting;
 use super::data_file::log_space;
+use super::repair::Repair;
 use super::replica::Replica;
 use super::scrubbing::Scrubbing;
-use super::{ApplyStage, VersionWindow};
+use super::{ApplyStage, VersionWindow, checkpoints, comparison, scrubbing};
 use crate::config::Config;
 use crate::data_file_opening::{
     db_options, find_free_pages, make_way_for_snapshot, repair_received_membership, storage_version,
@@ -114,12 +115,22 @@ impl ApplyStage {
         self.step_install(router);
     }
 
+    /// Whether a snapshot or a repair is about to replace the data file, so that no new work on it may begin.
+    pub(super) fn is_file_leaving(&self) -> bool {
+        !matches!(self.installing, Installing::Idle) || self.is_exchanging()
+    }
+
+    fn is_exchanging(&self) -> bool {
+        self.repair.as_ref().is_some_and(Repair::is_exchanging)
+    }
+
     /// Whether a commit or a background job is still using the current data file.
     pub(super) fn is_file_in_use(&mut self) -> bool {
         self.replica.machine.store().is_committing()
             || self.defrag.is_stepping()
             || self.scrubbing.is_stepping()
             || self.replica.compaction.is_scanning()
+            || self.is_exchanging()
     }
 
     /// Starts opening the received data file, unless a job is still using the current data file.
@@ -263,6 +274,9 @@ impl ApplyStage {
 
     /// Publishes the store of a new data file, and starts over with the work that concerns a file.
     pub(super) fn serve_new_file(&mut self, router: &dyn Router) {
+        for task in [checkpoints::TASK, comparison::TASK, scrubbing::TASK] {
+            self.shared.chores.forget(task);
+        }
         self.checkpoints.replaced();
         self.quota_guard = Default::default();
         self.scrubbing = Scrubbing::new(&self.config, self.now);
@@ -307,7 +321,8 @@ fn replace_data_file(
     let damaged = |error: &dyn std::fmt::Display| Error::damaged(&received, error);
     failpoint!("applyBeforeOpenSnapshot");
     // Open and lock the file before renaming it, or another process could claim the data directory in between.
-    let db = bbolt::Db::open(disk, &received, db_options(config)).map_err(|error| damaged(&error))?;
+    let db =
+        bbolt::Db::open_as(disk, &received, &path, db_options(config)).map_err(|error| damaged(&error))?;
     make_way()?;
     disk.rename(&received, &path)
         .and_then(|()| disk::sync_parent(&**disk, &path))

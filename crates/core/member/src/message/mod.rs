@@ -282,8 +282,9 @@ pub struct Leadership {
 pub struct GoodCopy {
     /// A temporary file beside the data file. If the repair fails, the driver removes it.
     pub path: std::path::PathBuf,
-    /// Whether it is a copy of the data file itself, whose damage has passed. That file then needn't be kept.
-    pub is_own_file: bool,
+    /// An unused name in the same directory, under which the damaged file stays. If the repair fails, that may be a second
+    /// name of the data file.
+    pub keep_as: Option<std::path::PathBuf>,
 }
 
 /// The store in a good copy, which no reader sees yet.
@@ -311,7 +312,7 @@ pub(crate) enum JobResult {
     /// The copy for a repair has been loaded, or has applied more entries.
     CopyAdvanced(Result<Box<LoadedCopy>, String>),
     /// That copy has become the data file.
-    Exchanged(Result<Box<Machine>, crate::error::Error>),
+    Exchanged(std::io::Result<Box<Machine>>),
 }
 
 /// A slow pass over the data file.

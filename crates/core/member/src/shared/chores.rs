@@ -28,6 +28,11 @@ impl Chores {
         }
     }
 
+    /// Ends a failure without another attempt, because what the job was working on is gone.
+    pub(crate) fn forget(&self, task: &'static str) {
+        lock(&self.0).remove(task);
+    }
+
     /// Records an attempt of either kind.
     #[track_caller]
     pub fn report<T>(&self, task: &'static str, result: &Result<T, impl Display>, log: &dyn Log) {

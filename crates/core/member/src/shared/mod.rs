@@ -33,7 +33,7 @@ use budget::Budget;
 use mutex::lock;
 use state_machine::Machine;
 pub use state_machine::Member as MemberInfo;
-use types::{LogIndex, MemberId};
+use types::{LogIndex, MemberId, Term};
 
 use crate::ids::{IdOrigin, IdSource, RequestIds};
 use crate::policy::version_monitor;
@@ -149,6 +149,8 @@ pub struct Shared {
     fenced: AtomicBool,
     outvoted: AtomicBool,
     sidelined: AtomicBool,
+    /// The last entry that the member has passed while it was sidelined.
+    followed: Mutex<(LogIndex, Term)>,
     /// The Unix time in milliseconds at which the member's monotonic clock was zero.
     epoch_ms: AtomicU64,
     /// Set by whoever has come across damage in the WAL, which makes the WAL stage scrub it.
@@ -281,6 +283,7 @@ impl Shared {
             fenced: AtomicBool::new(false),
             outvoted: AtomicBool::new(false),
             sidelined: AtomicBool::new(false),
+            followed: Mutex::default(),
             epoch_ms: AtomicU64::new(0),
             wal_is_suspect: AtomicBool::new(false),
             ready: AtomicBool::new(false),
@@ -527,6 +530,16 @@ impl Shared {
 
     pub(crate) fn set_sidelined(&self, is_sidelined: bool) {
         self.sidelined.store(is_sidelined, Ordering::SeqCst);
+    }
+
+    pub(crate) fn set_followed(&self, entry: (LogIndex, Term)) {
+        *lock(&self.followed) = entry;
+    }
+
+    /// The newest committed entry that has reached the apply stage. It is the last one in `view`, unless the member is
+    /// sidelined. The WAL may not have it yet.
+    pub fn last_entry(&self, view: &mvcc::View) -> (LogIndex, Term) {
+        lock(&self.followed).max((view.applied_index, view.applied_term))
     }
 
     /// The error for clients if the member is sidelined or outvoted.

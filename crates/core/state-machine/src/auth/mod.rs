@@ -56,7 +56,7 @@ pub struct Auth {
     users: BTreeMap<Bytes, Arc<CachedUser>>,
     roles: BTreeMap<Bytes, Arc<Role>>,
     /// For each user that was added since the data file was opened, the auth revision just before.
-    added_at: BTreeMap<Bytes, u64>,
+    pub(crate) added_at: BTreeMap<Bytes, u64>,
 }
 
 /// A user, with a cache of the key ranges that its roles permit. The cache is filled on first use, and discarded when

@@ -24,7 +24,8 @@ pub fn inspect(path: &Path, wal: Option<PathBuf>, work_dir: &Path) -> Result<(Fa
         facts.insert("reason".into(), json!(kept.reason.text()));
         facts.extend(kept.time.map(|time| ("time".into(), json!(time))));
     }
-    if path.extension().is_some_and(|end| end == "broken") {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name.ends_with(".broken") && !name.starts_with("db.") {
         describe_broken(path, work_dir, &mut facts)?;
         return Ok((facts, None));
     }

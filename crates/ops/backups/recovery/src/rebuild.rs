@@ -25,9 +25,13 @@ impl Directories {
         let Some(start) = wal::snapshot_record_before(disk, &dir, index)? else {
             return Ok(false);
         };
+        if (start.index, start.term) == (index, term) {
+            return Ok(true);
+        }
         let entries = wal::read(disk, &dir, &start)?.entries;
-        let mut known = entries.iter().map(|entry| (entry.index, entry.term));
-        Ok((start.index, start.term) == (index, term) || known.any(|found| found == (index, term)))
+        Ok(entries
+            .iter()
+            .any(|entry| (entry.index, entry.term) == (index, term)))
     }
 
     /// Finds the entries that come after a damaged part of the WAL. A starting member would mistake the damage for the

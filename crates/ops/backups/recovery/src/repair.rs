@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use backup::age::Identity;
-use backup::{Archive, Inventory, Moment, OnProgress, Restorer};
+use backup::{Archive, Inventory, Moment, OnProgress, Restorer, Rules};
 use bbolt::Scrub;
 use disk::Disk;
 use mvcc::schema;
@@ -159,8 +159,39 @@ enum Checksums {
 pub(crate) struct Operator {
     /// Whether a cluster's only member may give up the end of a damaged WAL, and whether a doubtful replay is good enough.
     pub accepts_loss: bool,
-    /// The member's `--max-learners`.
-    pub learners_max: usize,
+}
+
+/// The settings of a member that repairs itself.
+#[derive(Clone, Copy)]
+pub struct Settings {
+    /// See [`check_limit`].
+    pub repairs_max: usize,
+    /// See [`Rules::checkpoint_persist`].
+    pub checkpoint_persist: bool,
+}
+
+impl Settings {
+    fn rules(self) -> Rules {
+        // `--max-learners` may have been raised since. With the default, such an entry counts as doubtful.
+        Rules {
+            checkpoint_persist: self.checkpoint_persist,
+            ..Rules::default()
+        }
+    }
+}
+
+/// What a running member knows about itself, so that its repair reads no more of the WAL than it has to.
+pub struct Running {
+    /// Its ID.
+    pub member_id: MemberId,
+    /// Its cluster's ID.
+    pub cluster_id: ClusterId,
+    /// All members.
+    pub members: Vec<Member>,
+    /// Its damaged data file.
+    pub rows: bbolt::Snapshot,
+    /// A committed entry that its WAL has synced, and that is no older than `rows`.
+    pub committed: (LogIndex, Term),
 }
 
 /// What a member with a damaged data file still knows.
@@ -183,6 +214,7 @@ pub struct Repair<'a> {
     /// That file, if the running member has it locked.
     live: Option<bbolt::Snapshot>,
     log: Log,
+    rules: Rules,
     operator: Option<Operator>,
     /// Whether the operator has given up the end of the WAL, which then can't lead to what the damaged file has.
     has_given_up_entries: bool,
@@ -412,24 +444,58 @@ fn end_of(dirs: &Directories, copy: &Path) -> Result<(LogIndex, Term), Error> {
     }
 }
 
+/// Gets a replacement for the data file of a running member, which installs it by itself. The limits are those of [`Repair::new`].
+pub fn copy_for(
+    dirs: &Directories,
+    settings: Settings,
+    member: Running,
+    sources: &mut dyn Sources,
+    unix_ms: u64,
+) -> Result<GoodCopy, Obstacle> {
+    check_automatic(dirs, settings, unix_ms)?;
+    let applied = schema::consistent_index(&member.rows).unwrap_or(member.committed);
+    let log = Log::running(applied, member.committed);
+    let ids = (member.member_id, member.cluster_id);
+    let mut repair = Repair::of(dirs, ids, member.members.iter(), log, settings.rules());
+    repair.live = Some(member.rows);
+    repair.first_good_copy(sources)
+}
+
+fn check_automatic(dirs: &Directories, settings: Settings, unix_ms: u64) -> Result<(), Obstacle> {
+    check_limit(dirs, settings.repairs_max, unix_ms)?;
+    match dirs.has_doubt(doubts::Doubt::Diverged)? {
+        true => Err(Obstacle::lasting(
+            "its history differs from that of the running cluster",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Moves a damaged data file that has been replaced from `path` into a folder of its own, and returns its new path.
+pub fn keep_damaged_file(dirs: &Directories, path: &Path, unix_ms: u64) -> Result<PathBuf, Error> {
+    let folder = dirs.unused_folder(aside::Reason::Repair, unix_ms)?;
+    folder
+        .take_data_file(&dirs.disk, path)
+        .map_err(Error::at(&folder.path))
+}
+
 impl<'a> Repair<'a> {
-    /// Reads the WAL, and what is left of the data file. The member may still be running. It is refused
-    /// unless it passes [`check_limit`].
-    pub fn new(dirs: &'a Directories, repairs_max: usize, unix_ms: u64) -> Result<Repair<'a>, Obstacle> {
-        check_limit(dirs, repairs_max, unix_ms)?;
-        if dirs.has_doubt(doubts::Doubt::Diverged)? {
-            let text = "its history differs from that of the running cluster";
-            return Err(Obstacle::lasting(text));
-        }
-        Repair::read(dirs, None)
+    /// Reads the WAL of a stopped member, and what is left of its data file. It is refused unless it passes [`check_limit`].
+    pub fn new(dirs: &'a Directories, settings: Settings, unix_ms: u64) -> Result<Repair<'a>, Obstacle> {
+        check_automatic(dirs, settings, unix_ms)?;
+        Repair::read(dirs, settings.rules(), None)
     }
 
     /// Like [`Repair::new`], but without its limits.
-    pub(crate) fn by_hand(dirs: &'a Directories, operator: Operator) -> Result<Repair<'a>, Obstacle> {
-        Repair::read(dirs, Some(operator))
+    pub(crate) fn by_hand(
+        dirs: &'a Directories,
+        rules: Rules,
+        operator: Operator,
+    ) -> Result<Repair<'a>, Obstacle> {
+        Repair::read(dirs, rules, Some(operator))
     }
 
-    fn read(dirs: &'a Directories, operator: Option<Operator>) -> Result<Repair<'a>, Obstacle> {
+    fn read(dirs: &'a Directories, rules: Rules, operator: Option<Operator>) -> Result<Repair<'a>, Obstacle> {
         let Some(identity) = local::identity(dirs, &dirs.wal_dir()) else {
             return Err(Obstacle::lasting("its WAL can't be read"));
         };
@@ -444,11 +510,25 @@ impl<'a> Repair<'a> {
         }
         dirs.add_members_in_snapshot_file(&mut members)?;
         dirs.add_members_in_wal(&mut members)?;
-        let mut others = Vec::from_iter(members.iter().filter(|member| member.id != member_id).cloned());
+        Ok(Repair {
+            applied,
+            operator,
+            ..Repair::of(dirs, (member_id, cluster_id), members.iter(), log, rules)
+        })
+    }
+
+    fn of<'m>(
+        dirs: &'a Directories,
+        (member_id, cluster_id): (MemberId, ClusterId),
+        members: impl Iterator<Item = &'m Member>,
+        log: Log,
+        rules: Rules,
+    ) -> Repair<'a> {
+        let mut others = Vec::from_iter(members.filter(|member| member.id != member_id).cloned());
         let is_alone = others.is_empty();
         others.retain(|member| !member.peer_urls.is_empty());
         others.sort_by_key(|member| member.is_learner);
-        Ok(Repair {
+        Repair {
             dirs,
             member_id,
             cluster_id,
@@ -456,23 +536,13 @@ impl<'a> Repair<'a> {
             is_alone,
             committed: log.last_up_to(log.commit),
             last: log.last_up_to(LogIndex::MAX),
-            applied,
+            applied: None,
             live: None,
             log,
-            operator,
+            rules,
+            operator: None,
             has_given_up_entries: false,
-        })
-    }
-
-    /// Gets a replacement for `rows`, the data file of a running member, which installs the copy itself. `rows` must be no
-    /// newer than this `Repair`.
-    pub fn copy_for(
-        mut self,
-        rows: bbolt::Snapshot,
-        sources: &mut dyn Sources,
-    ) -> Result<GoodCopy, Obstacle> {
-        self.live = Some(rows);
-        self.first_good_copy(sources)
+        }
     }
 
     /// Replaces the data file of the stopped member from the first source that works: a snapshot
@@ -732,10 +802,7 @@ impl<'a> Repair<'a> {
     /// Replays the WAL onto a copy that ends with the entry `end`.
     fn catch_up(&self, copy: &Path, end: LogIndex) -> Result<(), Obstacle> {
         let damaged = self.rows_to_match();
-        let learners_max = self
-            .operator
-            .map_or(replay::DEFAULT_LEARNERS_MAX, |operator| operator.learners_max);
-        match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end, learners_max) {
+        match replay::catch_up(self.dirs, &self.log, damaged.as_ref(), copy, end, self.rules) {
             Ok(None) => Ok(()),
             Ok(Some(index)) => self.check_accepted(format!(
                 "nothing shows whether entry {index} was refused, so the result may differ from what clients have seen"
@@ -751,6 +818,10 @@ impl<'a> Repair<'a> {
     }
 
     fn join_to_wal(&self, copy: &Path) -> Result<PathBuf, Obstacle> {
+        // A running member finds out when it brings the copy up to date, and waits if that is ahead.
+        if self.live.is_some() {
+            return Ok(copy.to_owned());
+        }
         let end = end_of(self.dirs, copy)?;
         if self.dirs.wal_continues(end)? {
             return Ok(copy.to_owned());
@@ -758,10 +829,6 @@ impl<'a> Repair<'a> {
         let (index, _) = end;
         if index <= self.commit_index() {
             return Err(Obstacle::lasting("our WAL doesn't continue its copy"));
-        }
-        // A running member only installs the copy once it has caught up with it.
-        if self.live.is_some() {
-            return Ok(copy.to_owned());
         }
         if self.operator.is_some() {
             return Err(Obstacle::passing(

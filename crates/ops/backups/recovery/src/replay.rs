@@ -25,9 +25,6 @@ const BATCH_BYTES: usize = 4 << 20;
 const BATCH_ENTRIES: usize = 1000;
 const SHRINK_STEP_PAGES: u64 = 4096;
 
-/// The default of `--max-learners`.
-pub(crate) const DEFAULT_LEARNERS_MAX: usize = 1;
-
 /// What a damaged data file says about the result of its log. A field is `None` if its page can't be read.
 #[derive(Clone, Debug, Default)]
 struct Expected {
@@ -104,6 +101,19 @@ impl Log {
         })
     }
 
+    /// Stands in for the WAL of a running member, which may be large or damaged. Its data file ends with the entry `applied`.
+    pub fn running(applied: (LogIndex, Term), committed: (LogIndex, Term)) -> Log {
+        Log {
+            snapshot: SnapshotRecord {
+                index: applied.0,
+                term: applied.1,
+                conf_state: None,
+            },
+            commit: committed.0,
+            entries: vec![committed],
+        }
+    }
+
     /// The last entry up to `index`, or else the snapshot.
     pub fn last_up_to(&self, index: LogIndex) -> (LogIndex, Term) {
         let entry = self.entries.iter().rfind(|entry| entry.0 <= index);
@@ -122,7 +132,7 @@ pub(crate) fn apply_all(path: &Path, rules: Rules, entries: &[Entry]) -> Result<
 
 /// Applies the entries that the damaged file had to the copy at `path`, which ends with the entry `end`. For an `end` of
 /// zero, the file must not exist yet. The copy must have the WAL's history, and is synced afterwards.
-/// `learners_max` only applies if the damaged file doesn't say which learners were accepted.
+/// [`Rules::learners_max`] only applies if the damaged file doesn't say which learners were accepted.
 ///
 /// Returns an entry that may have had another outcome in the cluster, if the damaged file can't tell.
 ///
@@ -135,7 +145,7 @@ pub(crate) fn catch_up(
     damaged: Option<&Snapshot>,
     path: &Path,
     end: LogIndex,
-    learners_max: usize,
+    rules: Rules,
 ) -> Result<Option<LogIndex>, Error> {
     let expected = damaged.map(Expected::of).unwrap_or_default();
     let last = log.last_up_to(expected.applied.unwrap_or(log.commit));
@@ -155,8 +165,7 @@ pub(crate) fn catch_up(
         }
         return Ok(None);
     }
-    let mut replayer =
-        Replayer::open_on(&dirs.disk, path, rules(DEFAULT_LEARNERS_MAX)).map_err(Error::Replay)?;
+    let mut replayer = Replayer::open_on(&dirs.disk, path, rules).map_err(Error::Replay)?;
     if end >= last_index {
         // There are no entries yet, so the new, empty file is the result.
         return replayer.finish().map(|()| None).map_err(Error::Replay);
@@ -166,7 +175,7 @@ pub(crate) fn catch_up(
         let text = format!("the WAL doesn't continue after entry {end}");
         return Err(Error::Replay(backup::Error::Replay(text)));
     };
-    let mut uncertain = replay(&mut replayer, entries, last_index, &expected, learners_max)?;
+    let mut uncertain = replay(&mut replayer, entries, last_index, &expected, rules)?;
     if let Some(damaged) = damaged
         && expected.applied == Some(last_index)
     {
@@ -217,7 +226,7 @@ fn replay(
     entries: impl Iterator<Item = Result<Entry, wal::Error>>,
     last: LogIndex,
     expected: &Expected,
-    learners_max: usize,
+    rules: Rules,
 ) -> Result<Uncertain, Error> {
     let mut uncertain = Uncertain {
         // This first call turns the collection on.
@@ -237,12 +246,15 @@ fn replay(
             continue;
         }
         // If we know what the cluster has decided, choose a limit that forces the same decision.
-        let limit = match is_accepted {
+        let learners_max = match is_accepted {
             Some(true) => usize::MAX,
             Some(false) => 0,
-            None => learners_max,
+            None => rules.learners_max,
         };
-        replayer.set_rules(rules(limit));
+        replayer.set_rules(Rules {
+            learners_max,
+            ..rules
+        });
         replayer.apply(&batch).map_err(Error::Replay)?;
         batch.clear();
         bytes = 0;
@@ -256,13 +268,6 @@ fn replay(
         }
     }
     Ok(uncertain)
-}
-
-fn rules(learners_max: usize) -> Rules {
-    Rules {
-        learners_max,
-        ..Rules::default()
-    }
 }
 
 /// Checks a copy against all that can still be read in the damaged file. A copy that `is_ahead` has applied more entries, so
@@ -380,7 +385,8 @@ mod tests {
     use super::*;
 
     /// Writes a WAL and its data file. A capital letter is a put of a value that fills a page, and a small one is the same
-    /// put in a transaction that reads a future revision. A digit compacts up to that revision.
+    /// put in a transaction that reads a future revision. A digit compacts up to that revision, `+` grants a lease,
+    /// and `-` is a checkpoint of that lease.
     fn member(disk: &MemDisk, writes: &str) -> Directories {
         let dirs = Directories {
             disk: disk.shared(),
@@ -401,6 +407,14 @@ mod tests {
             let mut request = pb::InternalRaftRequest::default();
             if letter.is_ascii_uppercase() {
                 request.put = Some(put);
+            } else if letter == b'+' {
+                request.lease_grant = Some(pb::LeaseGrantRequest { id: 1, ttl: 900 });
+            } else if letter == b'-' {
+                let checkpoints = vec![pb::LeaseCheckpoint {
+                    id: 1,
+                    remaining_ttl: 600,
+                }];
+                request.lease_checkpoint = Some(pb::LeaseCheckpointRequest { checkpoints });
             } else if letter.is_ascii_digit() {
                 request.compaction.get_or_insert_default().revision = (letter - b'0').into();
             } else {
@@ -454,7 +468,7 @@ mod tests {
             let rows = damaged_file(stored, damaged);
             let log = Log::read(&dirs).unwrap();
             let end = LogIndex(copied.len() as u64);
-            let outcome = catch_up(&dirs, &log, Some(&rows), &dirs.data_file(), end, 1);
+            let outcome = catch_up(&dirs, &log, Some(&rows), &dirs.data_file(), end, Rules::default());
             assert!(
                 format!("{outcome:?}").contains(expected),
                 "{stored} {copied}: {outcome:?}"
@@ -497,7 +511,7 @@ mod tests {
             let path = dirs.data.join("copy");
             let outcome = format!(
                 "{:?}",
-                catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO, 1)
+                catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO, Rules::default())
             );
             assert!(outcome.contains(expected), "{logged} {stored}: {outcome}");
         }
@@ -571,10 +585,34 @@ mod tests {
             .snapshot();
         let log = Log::read(&dirs).unwrap();
         let path = dirs.data.join("copy");
-        catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO, 1).unwrap();
+        catch_up(&dirs, &log, Some(&rows), &path, LogIndex::ZERO, Rules::default()).unwrap();
         disk::sync_parent(&*dirs.disk, &path).unwrap();
         dirs.disk = disk.crash(0, CrashMode::LoseUnsynced).shared();
         assert_eq!(dirs.end_if_intact(&path), Some((LogIndex(3), Term(2))));
+    }
+
+    /// A checkpoint that is stored, but not cleared by the next renewal, would end the lease early.
+    #[test]
+    fn a_replay_stores_lease_checkpoints_if_the_member_does() {
+        for (checkpoint_persist, remaining) in [(false, 0), (true, 600)] {
+            let dirs = member(&MemDisk::new(), "+-");
+            let (path, last) = (dirs.data.join("copy"), (LogIndex(2), Term(2)));
+            let rules = Rules {
+                checkpoint_persist,
+                ..Rules::default()
+            };
+            catch_up(
+                &dirs,
+                &Log::running(last, last),
+                None,
+                &path,
+                LogIndex::ZERO,
+                rules,
+            )
+            .unwrap();
+            let leases = schema::leases(&dirs.open_read_only(&path).unwrap().snapshot()).unwrap();
+            assert_eq!(leases[0].remaining_ttl, remaining);
+        }
     }
 
     #[test]
@@ -585,7 +623,14 @@ mod tests {
             let mut log = Log::read(&dirs).unwrap();
             log.commit = LogIndex(26);
             disk.set_space(Some(disk.used_bytes() + free_bytes));
-            match catch_up(&dirs, &log, None, &dirs.data.join("copy"), LogIndex::ZERO, 1) {
+            match catch_up(
+                &dirs,
+                &log,
+                None,
+                &dirs.data.join("copy"),
+                LogIndex::ZERO,
+                Rules::default(),
+            ) {
                 Ok(_) => assert!(fits),
                 Err(error) => assert!(!fits && error.to_string().contains("would stay free"), "{error}"),
             }
@@ -600,11 +645,11 @@ mod tests {
             let path = dirs.data.join("copy");
             let mut log = Log::read(&dirs).unwrap();
             log.commit = LogIndex(6);
-            catch_up(&dirs, &log, None, &path, LogIndex::ZERO, 1).unwrap();
+            catch_up(&dirs, &log, None, &path, LogIndex::ZERO, Rules::default()).unwrap();
             disk::sync_parent(&*dirs.disk, &path).unwrap();
             log.commit = LogIndex(12);
             disk.stop_at(disk.steps() + seed % 20);
-            drop(catch_up(&dirs, &log, None, &path, LogIndex(6), 1));
+            drop(catch_up(&dirs, &log, None, &path, LogIndex(6), Rules::default()));
             dirs.disk = disk.crash(seed, CrashMode::Torn).shared();
             let end = dirs.end_if_intact(&path).map(|(index, _)| index.0);
             assert!(matches!(end, Some(6 | 12)), "seed {seed}: {end:?}");

@@ -23,11 +23,11 @@ use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
 use recovery::repair::{
-    Obstacle, Repair, Request, Sources, Witness, check_limit, copy_own_file, find_damage, is_intact,
-    newest_backup, restore_backup,
+    Obstacle, Repair, Request, Running, Settings, Sources, Witness, check_limit, copy_for, copy_own_file,
+    find_damage, is_intact, keep_damaged_file, newest_backup, restore_backup,
 };
 use state_machine::Member;
-use types::{LogIndex, MemberId};
+use types::{ClusterId, LogIndex, MemberId};
 
 use crate::background::auto_cluster;
 use crate::clock::unix_ms;
@@ -53,13 +53,25 @@ const RUNNING_PAUSE_MAX: Duration = Duration::from_secs(5);
 const TRIAL_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// How long the member of a journal keeps running after it has restarted for a repair in vain.
 const REST: Duration = Duration::from_secs(60);
+/// How long a running member leaves the backups alone while another member says that it could be a source.
+const MEMBERS_FIRST: Duration = Duration::from_secs(60);
+/// A backup target that hangs mustn't keep us from asking the members again.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Members that give their status within this time are asked for a copy first.
 const PROMPT_ANSWER: Duration = Duration::from_millis(500);
+const SYNC_POLL: Duration = Duration::from_millis(10);
 /// How many pages we read at a time to see whether the damage has gone.
 const RECHECK_PAGES: u64 = 256;
 
 const REPAIRED: &str = "repaired the data file; check this machine's disk";
 const READS_AGAIN: &str = "the data file can be read again; check this machine's disk";
+
+pub fn settings(config: &config::Config) -> Settings {
+    Settings {
+        repairs_max: config.auto_repair_limit,
+        checkpoint_persist: config.gates.is_on("LeaseCheckpointPersist"),
+    }
+}
 
 /// The damage that the previous process has found, if it is still there.
 pub fn recorded_damage(dirs: &Directories) -> Option<String> {
@@ -87,7 +99,7 @@ pub enum Outcome {
 
 /// A member that isn't open yet.
 pub struct Stopped<'a> {
-    pub repairs_max: usize,
+    pub settings: Settings,
     /// Whether the previous process couldn't go on with this file, so that starting with it would be in vain.
     pub has_failed: bool,
     pub config: &'a member::Config,
@@ -187,7 +199,7 @@ impl Stopped<'_> {
                 "another process is using the data file".to_owned(),
             ));
         }
-        Repair::new(self.dirs, self.repairs_max, unix_ms())
+        Repair::new(self.dirs, self.settings, unix_ms())
     }
 
     /// Starts a transport that accepts nothing but snapshots.
@@ -255,6 +267,8 @@ pub fn begin(
             retry_while_damaged(&common, log, || check_restart(&common, &dirs));
             return drop(events.send(Event::MayRepair));
         }
+        // A disk that has damaged one file may have damaged the other, and the repair needs the newest entries.
+        common.shared.wal_is_suspect.store(true, Ordering::SeqCst);
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref(), Asker::Running(&common));
         others.cluster_id = common.shared.cluster_id;
         others.member_id = common.shared.member_id;
@@ -290,42 +304,86 @@ fn retry_while_damaged(common: &Common, log: &Log, mut attempt: impl FnMut() -> 
 /// Gets a good copy, and has the member install it.
 fn repair_running(common: &Common, others: &mut Others<'_>, log: &Log) -> Result<(), Obstacle> {
     let (shared, dirs, began) = (&common.shared, others.dirs, Instant::now());
-    // A repair keeps the damaged file, and could fill the disk. So unless it is urgent, we also want room for growth.
-    let is_urgent =
-        common.driver.has_sent_damaged_file.swap(false, Ordering::SeqCst) || shared.is_sidelined();
-    check_room(
-        common,
-        if is_urgent { 1 } else { 2 },
-        largest_source(common).unwrap_or(0),
-    )?;
-    let rows = common.views.load().db.clone();
-    shared.hold_wal_for_repair(mvcc::schema::consistent_index(&rows).ok().map(|(index, _)| index));
-    let found = Repair::new(dirs, common.config.auto_repair_limit, unix_ms())
-        .and_then(|repair| repair.copy_for(rows, others))
-        .map(|copy| (copy.path, Some(copy.source)))
-        .or_else(|obstacle| match reads_again(common, &mut others.recheck) {
-            true => Ok((copy_own_file(dirs, &common.views.load().db.clone())?, None)),
-            false => Err(obstacle),
-        });
-    let installed = found.and_then(|(path, source)| {
-        let copy = GoodCopy {
-            path: path.clone(),
-            is_own_file: source.is_none(),
-        };
-        let installed = common.driver.install_copy(copy);
-        drop(dirs.disk.remove_file(&path));
-        installed.map(|()| source).map_err(Obstacle::Passing)
-    });
-    shared.hold_wal_for_repair(None);
-    match installed? {
-        Some(source) => {
+    let offered_bytes = largest_source(common);
+    let file_bytes = common.views.load().db.size().max(offered_bytes.unwrap_or(0));
+    // Waiting for more room would be worse, because a file that can't be compacted keeps growing.
+    check_room(dirs, file_bytes + file_bytes / 4)?;
+    others.are_backups_for_later = offered_bytes.is_some() && others.since.elapsed() < MEMBERS_FIRST;
+    let applied = mvcc::schema::consistent_index(&common.views.load().db);
+    shared.hold_wal_for_repair(applied.ok().map(|(index, _)| index));
+    let found = running(common)
+        .and_then(|member| copy_for(dirs, settings(&common.config), member, others, unix_ms()));
+    let repaired = match found {
+        Ok(copy) => replace_data_file(common, dirs, copy.path).map(|kept| {
             *lock(&common.metrics.findings.repaired_at) = Some(Instant::now());
-            let line = log.warn(REPAIRED).text("source", &source);
-            line.span("took", began.elapsed()).emit();
+            let kept = kept.map_or("deleted for lack of room".to_owned(), |path| {
+                path.display().to_string()
+            });
+            let line = log.warn(REPAIRED).text("source", &copy.source);
+            line.text("damaged-file", kept)
+                .span("took", began.elapsed())
+                .emit();
+        }),
+        Err(_) if reads_again(common, &mut others.recheck) => {
+            copy_own_file(dirs, &common.views.load().db.clone())
+                .and_then(|path| install(common, dirs, GoodCopy { path, keep_as: None }))
+                .map(|()| log.warn(READS_AGAIN).emit())
         }
-        None => log.warn(READS_AGAIN).emit(),
+        Err(obstacle) => Err(obstacle),
+    };
+    shared.hold_wal_for_repair(None);
+    repaired
+}
+
+/// Describes the member as it is now, once its WAL has synced the entries so far.
+fn running(common: &Common) -> Result<Running, Obstacle> {
+    let (shared, view) = (&common.shared, common.views.load());
+    let committed = shared.last_entry(&view);
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    while shared.durable() < committed.0 {
+        if Instant::now() > deadline {
+            return Err(Obstacle::Passing("its WAL is stuck".to_owned()));
+        }
+        std::thread::sleep(SYNC_POLL);
     }
-    Ok(())
+    Ok(Running {
+        member_id: shared.member_id,
+        cluster_id: ClusterId(shared.cluster_id),
+        members: shared.cluster_info().members.clone(),
+        rows: view.db.clone(),
+        committed,
+    })
+}
+
+/// Installs the copy at `path`, and returns where the damaged file is now, unless it had to go.
+fn replace_data_file(
+    common: &Common,
+    dirs: &Directories,
+    path: PathBuf,
+) -> Result<Option<PathBuf>, Obstacle> {
+    let damaged = common.views.load().db.clone();
+    // The copy has been compared with every readable page, so it isn't worth a full disk to keep those.
+    let may_go = damaged.has_checksums() && check_room(dirs, damaged.size()).is_err();
+    drop(damaged);
+    let keep_as = (!may_go)
+        .then(|| wal::broken_path(&*dirs.disk, &dirs.data_file()))
+        .transpose();
+    let keep_as = keep_as.inspect_err(|_| drop(dirs.disk.remove_file(&path)));
+    let kept = keep_as.map_err(recovery::Error::from)?;
+    let keep_as = kept.clone();
+    install(common, dirs, GoodCopy { path, keep_as })?;
+    // If this fails, the file is just as safe where it is.
+    Ok(kept.map(|kept| keep_damaged_file(dirs, &kept, unix_ms()).unwrap_or(kept)))
+}
+
+fn install(common: &Common, dirs: &Directories, copy: GoodCopy) -> Result<(), Obstacle> {
+    let installed = common.driver.install_copy(copy.clone());
+    if installed.is_err() {
+        for path in [Some(copy.path), copy.keep_as].into_iter().flatten() {
+            drop(dirs.disk.remove_file(&path));
+        }
+    }
+    installed.map_err(Obstacle::Passing)
 }
 
 /// The size in bytes of the largest data file that a connected member could send us, or `None` if none could.
@@ -334,16 +392,14 @@ fn largest_source(common: &Common) -> Option<u64> {
     statuses.values().filter_map(|status| status.copy_bytes).max()
 }
 
-/// Checks that the disk has room for this many more `files` of the data file's size, or of `bytes_min` if that is larger.
-fn check_room(common: &Common, files: u64, bytes_min: u64) -> Result<(), Obstacle> {
-    let mut disks = doctor_host::of_directories(&common.config.data_dir, None)
-        .file_systems
-        .into_iter();
-    match disks.any(|disk| disk.free_bytes.part < files * disk.data_file_bytes.max(bytes_min)) {
-        true => Err(Obstacle::Passing(
-            "the disk has no room for a second data file, and for its growth".to_owned(),
-        )),
-        false => Ok(()),
+/// Checks that this many `bytes` are free on the disk of the data file.
+fn check_room(dirs: &Directories, bytes: u64) -> Result<(), Obstacle> {
+    match dirs.disk.free_bytes(&dirs.data_file()) {
+        Some(free) if free < bytes => Err(Obstacle::Passing(format!(
+            "it needs {} of free disk space for a second data file",
+            gocompat::format_size(bytes)
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -352,7 +408,8 @@ fn check_restart(common: &Common, dirs: &Directories) -> Result<(), Obstacle> {
     if common.shared.availability() != Availability::Available {
         return Err(Obstacle::Passing("the cluster isn't available".to_owned()));
     }
-    check_room(common, 2, 0)?;
+    // It keeps the damaged file, and needs room for growth.
+    check_room(dirs, 2 * common.views.load().db.size())?;
     // A restart would put changes into effect that the operator may not have finished, and might fail on them.
     if (CONFIG_FILE.get()).is_some_and(|(path, content)| std::fs::read(path).ok() != *content) {
         let text = "a restart would repair it, but --config-file has changed";
@@ -404,6 +461,11 @@ struct Others<'a> {
     answers_by: Option<Instant>,
     /// Whether we make no new copy until we are running, because the cluster may need our vote.
     are_for_later: bool,
+    /// Whether we leave the backups alone, because a member is going to offer its data once it has compared it.
+    are_backups_for_later: bool,
+    /// When we began to look for a copy.
+    since: Instant,
+    listing: doctor_host::MayHang,
     /// When the running member may download the backups again, and what to say until then.
     trial: Option<(Instant, Obstacle)>,
     trial_pause: Duration,
@@ -427,6 +489,9 @@ impl<'a> Others<'a> {
             asker,
             answers_by: None,
             are_for_later: false,
+            are_backups_for_later: false,
+            since: Instant::now(),
+            listing: doctor_host::MayHang::new(),
             trial: None,
             trial_pause: PAUSE_MIN,
             recheck: bbolt::Scrub::default(),
@@ -538,9 +603,12 @@ impl Sources for Others<'_> {
         let Some(backups) = self.backups else {
             return Ok(None);
         };
+        if self.are_backups_for_later {
+            return Err(Obstacle::Passing("the other members come first".to_owned()));
+        }
         let archive = backups.location.archive(self.cluster_id);
-        let newest =
-            doctor_host::MayHang::new().within(self.time_left(), move || newest_backup(&archive, last));
+        let limit = self.time_left().min(LISTING_TIMEOUT);
+        let newest = self.listing.within(limit, move || newest_backup(&archive, last));
         newest.unwrap_or_else(|| Err(Obstacle::Passing("the target doesn't answer".to_owned())))
     }
 

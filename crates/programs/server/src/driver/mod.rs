@@ -89,8 +89,6 @@ pub enum Event {
 pub struct Driver {
     pub peer_kinds: crate::peers::kinds::PeerKinds,
     pub replica_downloads: crate::background::replica_downloads::ReplicaDownloads,
-    /// Set whenever a follower needs a snapshot while the data file is damaged. Such a snapshot fails at the bad page.
-    pub has_sent_damaged_file: AtomicBool,
     pub copy_receiver: crate::peers::repair_calls::CopyReceiver,
     /// The caller of [`Driver::install_copy`].
     repair_waiter: Mutex<Option<Sender<Result<(), String>>>>,
@@ -150,7 +148,7 @@ pub struct DriverOptions {
     pub large_reads: Pool,
     /// Threads for long jobs.
     pub long: Pool,
-    /// The thread that brings the copy for a repair up to date. Clients may wait for it, so it takes no other jobs.
+    /// The thread that brings the copy for a repair up to date. Commits wait for it, so it takes no other jobs.
     pub repairs: Pool,
     /// Threads for password hashing. There is one for every two cores, so that guessed passwords can't take all the CPU
     /// time. They keep the normal priority, or other programs on a busy machine would make logins time out.
@@ -179,7 +177,6 @@ impl Driver {
             workers: WorkerParker::default(),
             peer_kinds: options.peer_kinds.clone(),
             replica_downloads: Default::default(),
-            has_sent_damaged_file: Default::default(),
             copy_receiver: Default::default(),
             repair_waiter: Mutex::default(),
             options,

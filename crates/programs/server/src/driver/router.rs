@@ -3,8 +3,6 @@
 //! Sending a message only queues it, and never runs the receiving stage. That happens afterwards, when the sending
 //! thread calls `Driver::run_stages`.
 
-use std::sync::atomic::Ordering;
-
 use gocompat::log::LogLine;
 use member::{
     Fatal, Job, JobKind, Measure, Router, ToApply, ToBackend, ToFront, ToJournal, ToPeer, ToRaft, ToWal,
@@ -62,9 +60,6 @@ impl Router for Driver {
         match (message, self.transport.get()) {
             (ToPeer::Message(message), Some(transport)) => transport.send(message),
             (ToPeer::Snapshot(transfer), Some(transport)) => {
-                if transfer.db.damage().is_some() {
-                    self.has_sent_damaged_file.store(true, Ordering::SeqCst);
-                }
                 let chunks = Box::new(transfer.db.stream().into_chunks());
                 transport.send_snapshot(Box::new(rafthttp::SnapshotTransfer {
                     chunks: match transfer.message.to.is_replica() {

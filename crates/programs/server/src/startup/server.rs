@@ -752,7 +752,7 @@ fn open_with_peers(setup: &mut Resolved, dirs: &recovery::Directories) -> Result
     let mut patience = REPAIR_PATIENCE;
     loop {
         let stopped = repair::Stopped {
-            repairs_max: setup.config.auto_repair_limit,
+            settings: repair::settings(&setup.config),
             has_failed,
             config: &setup.member,
             dirs,

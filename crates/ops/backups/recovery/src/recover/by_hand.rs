@@ -86,9 +86,13 @@ impl Recovery<'_> {
     fn find_copy(&self) -> Result<GoodCopy, Obstacle> {
         let operator = Operator {
             accepts_loss: self.options.accepts_loss,
-            learners_max: usize::try_from(self.config().max_learners).unwrap_or(0),
         };
-        Repair::by_hand(&self.dirs, operator)?.find_copy(&mut Backups(self))
+        let rules = backup::Rules {
+            checkpoint_persist: self.config().gates.is_on("LeaseCheckpointPersist"),
+            learners_max: usize::try_from(self.config().max_learners).unwrap_or(0),
+            ..backup::Rules::default()
+        };
+        Repair::by_hand(&self.dirs, rules, operator)?.find_copy(&mut Backups(self))
     }
 }
 

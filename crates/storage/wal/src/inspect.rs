@@ -66,6 +66,10 @@ pub fn snapshot_record_before(
             Err(Error::Gap { .. }) => return Ok(None),
             result => result?,
         }
+        // We only need the terms, and the WAL may be larger than the memory.
+        if let Some(last) = replay.recovered.entries.last_mut() {
+            last.data = Default::default();
+        }
         // Check that the log is continuous across any later snapshot record. For that, we must have replayed an entry
         // with the snapshot's index and term. If we haven't, the snapshot came from a leader, and the entries before it
         // may be missing or stale.

@@ -21,7 +21,7 @@ use crate::paced_file::reserve_reached;
 /// The replayer commits when its uncommitted changes exceed either of these limits.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 const PENDING_OPS_MAX: usize = 20_000;
-/// A replay leaves this much of the disk free for the WAL of a member, or a quarter of what it found free if that is less.
+/// A replay leaves this much of the disk free for the WAL of a member, or an eighth of what it found free if that is less.
 pub(crate) const RESERVE_BYTES: u64 = 2 * wal::SEGMENT_BYTES;
 
 /// The member settings that affect an entry's result, which a replay must therefore reproduce. See
@@ -103,7 +103,7 @@ impl Replayer {
             machine,
             file,
             disk: disk.clone(),
-            reserve_bytes: RESERVE_BYTES.min(disk.free_bytes(data_file).unwrap_or(0) / 4),
+            reserve_bytes: RESERVE_BYTES.min(disk.free_bytes(data_file).unwrap_or(0) / 8),
             path: data_file.to_owned(),
             doubts: None,
             origins: None,

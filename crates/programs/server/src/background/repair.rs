@@ -272,7 +272,10 @@ pub fn begin(
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref(), Asker::Running(&common));
         others.cluster_id = common.shared.cluster_id;
         others.member_id = common.shared.member_id;
-        retry_while_damaged(&common, log, || repair_running(&common, &mut others, log));
+        let first_bytes = common.views.load().db.size();
+        retry_while_damaged(&common, log, || {
+            repair_running(&common, &mut others, first_bytes, log)
+        });
         forget_damage(&dirs);
     };
     if let Err(error) = std::thread::Builder::new().name("repair".into()).spawn(repair) {
@@ -301,12 +304,17 @@ fn retry_while_damaged(common: &Common, log: &Log, mut attempt: impl FnMut() -> 
     }
 }
 
-/// Gets a good copy, and has the member install it.
-fn repair_running(common: &Common, others: &mut Others<'_>, log: &Log) -> Result<(), Obstacle> {
+/// Gets a good copy, and has the member install it. `first_bytes` is the size of the data file when the damage was found. The file
+/// may have grown since because it can't be compacted, but a copy can.
+fn repair_running(
+    common: &Common,
+    others: &mut Others<'_>,
+    first_bytes: u64,
+    log: &Log,
+) -> Result<(), Obstacle> {
     let (shared, dirs, began) = (&common.shared, others.dirs, Instant::now());
     let offered_bytes = largest_source(common);
-    let file_bytes = common.views.load().db.size().max(offered_bytes.unwrap_or(0));
-    // Waiting for more room would be worse, because a file that can't be compacted keeps growing.
+    let file_bytes = offered_bytes.unwrap_or(0).max(first_bytes);
     check_room(dirs, file_bytes + file_bytes / 4)?;
     others.are_backups_for_later = offered_bytes.is_some() && others.since.elapsed() < MEMBERS_FIRST;
     let applied = mvcc::schema::consistent_index(&common.views.load().db);

@@ -1,4 +1,4 @@
-//! Replaces a damaged data file with a good copy while the member runs, so that neither Raft nor a client has to wait.
+//! Replaces a damaged data file with a good copy while the member runs, so that the cluster never loses its vote.
 //!
 //! The driver gets and checks the copy (see `recovery::repair`). Background jobs then apply the entries that the copy lacks,
 //! which they read from the WAL, in rounds that get shorter. Once the entries since the start of a round fit into memory, another

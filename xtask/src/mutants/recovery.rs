@@ -4,6 +4,13 @@ use super::{Mutant, mutant};
 
 pub const MUTANTS: &[Mutant] = &[
     mutant(
+        "self-repair: install a copy that is ahead of the WAL",
+        "crates/core/member/src/apply/repair.rs",
+        " || !is_durable",
+        "",
+        "member/tests repair::",
+    ),
+    mutant(
         "self-repair: take snapshots that the copy lacks",
         "crates/core/member/src/apply/repair.rs",
         "self.commits.hold_snapshots(true);",

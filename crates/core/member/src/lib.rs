@@ -86,7 +86,7 @@ pub use gocompat::human_bytes;
 pub use ids::{IdOrigin, IdSource, RequestIds};
 pub use measure::{AppliedBatch, AppliedEntry, Measure, Work};
 pub use message::{
-    ApplyRequest, CatchUpEntries, CommittedBatch, FromJournal, FrontendEvent, FullDisk, GoodCopy, JobDone,
+    ApplyRequest, CatchUpEntries, CommittedBatch, FromJournal, FrontendEvent, FullDisk, JobDone,
     JournalEvent, JournalTask, LeaderRequest, LeaderResponse, Leadership, LeaseInfo, Origin, RaftRequest,
     SaveBatch, SnapshotFile, SnapshotTransfer, ToApply, ToBackend, ToFront, ToPeer, ToRaft, ToWal,
 };

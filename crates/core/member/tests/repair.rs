@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::etcdserverpb::{Compare, InternalRaftRequest, TxnRequest, compare};
 use disk::mem::{CrashMode, MemDisk};
 use disk::{Disk, Open};
-use member::{Config, GoodCopy, JobKind, Router, ToApply};
+use member::{ApplyRequest, Config, JobKind, Router, ToApply};
 
 use crate::driver::requests::{grant, put_sized};
 use crate::driver::trio::{Trio, others};
@@ -56,10 +56,7 @@ fn copy_of(source: &Driver, disk: &MemDisk, config: &Config) -> ToApply {
     let path = config.snap_dir().join("db.tmp.copy");
     let file = disk.open(&path, Open::Truncate).unwrap();
     (file.write_at(&Vec::from_iter(chunks.map(Result::unwrap)).concat(), 0)).unwrap();
-    ToApply::Repair(GoodCopy {
-        path,
-        keep_as: Some(config.snap_dir().join("db.broken")),
-    })
+    ToApply::Repair(path)
 }
 
 fn begin(trio: &mut Trio, at: usize, source: usize) {
@@ -128,7 +125,7 @@ fn a_crash_during_the_exchange_leaves_a_data_file_that_is_new_enough() {
             trio.members[leader].has_job(JobKind::Exchange)
         });
         let (disk, config) = (trio.disks[leader].clone(), trio.configs[leader].clone());
-        disk.stop_at(disk.steps() + 1 + seed % 4);
+        disk.stop_at(disk.steps() + 1 + seed % 3);
         trio.members[leader].frozen_jobs = None;
         trio.members[leader].turn();
         let disk = disk.crash(seed, CrashMode::Torn);
@@ -180,6 +177,30 @@ fn a_copy_that_is_ahead_waits_for_the_entries_or_gives_way_to_a_snapshot() {
     }
 }
 
+/// An entry that changes no row needs no commit, which would have to wait for the WAL too.
+#[test]
+fn a_copy_is_not_installed_before_the_wal_has_its_last_entry() {
+    let (mut trio, leader) = start();
+    let [at, _] = others(leader);
+    damage(&mut trio, at);
+    trio.members[at].wal_is_frozen = true;
+    let txn = Some(TxnRequest::default());
+    trio.call(
+        leader,
+        InternalRaftRequest {
+            txn,
+            ..Default::default()
+        },
+    );
+    trio.members[leader].ask(|id| ApplyRequest::Pin { id });
+    trio.pass(SECOND / 2);
+    begin(&mut trio, at, leader);
+    trio.pass(SECOND / 4);
+    assert_eq!(*trio.members[at].queues.repaired.borrow(), None);
+    trio.members[at].wal_is_frozen = false;
+    assert_eq!(result(&mut trio, at), Ok(()));
+}
+
 #[test]
 fn a_member_goes_on_with_its_damaged_file_if_the_exchange_fails() {
     let (mut trio, leader) = start();
@@ -192,7 +213,6 @@ fn a_member_goes_on_with_its_damaged_file_if_the_exchange_fails() {
     let (disk, snap_dir) = (trio.disks[leader].clone(), trio.configs[leader].snap_dir());
     disk.remove_file(&snap_dir.join("db.tmp.copy")).unwrap();
     assert!(result(&mut trio, leader).is_err());
-    disk.remove_file(&snap_dir.join("db.broken")).unwrap();
     let snapshots = trio.logged(leader, "triggering snapshot");
     (0..15).for_each(|_| trio.call(leader, put_sized("meanwhile", 10)));
     trio.pass(SECOND);

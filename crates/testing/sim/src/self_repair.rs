@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use disk::{Disk, Open};
-use member::{GoodCopy, ToApply};
+use member::ToApply;
 use recovery::Directories;
 use recovery::repair::{
     Obstacle, Repair, Settings, Sources, Witness, copy_for, copy_own_file, find_damage, offer,
@@ -19,9 +19,6 @@ use crate::faults;
 use crate::node::{Node, Running};
 use crate::simulation::{Event, Simulation};
 use crate::wal_checker::WalContent;
-
-/// The name for a damaged file that has been replaced. A start removes it, since nobody is going to look at it.
-const KEPT: &str = "db.tmp.damaged";
 
 /// A copy that a running member is installing.
 pub struct Installing {
@@ -76,10 +73,7 @@ pub(crate) fn begin_while_running(sim: &mut Simulation, node_index: usize) {
     let (Ok(path), Some(running)) = (path, &mut sim.nodes[node_index].running) else {
         return;
     };
-    let copy = GoodCopy {
-        path: path.clone(),
-        keep_as: heals_disk.then(|| path.with_file_name(KEPT)),
-    };
+    let copy = path.clone();
     running.installing = Some(Installing { path, heals_disk });
     sim.trace.log(sim.now, format!("m{node_index} installs {copy:?}"));
     if !sim.settling && sim.rng.u8(..4) == 0 {
@@ -97,7 +91,6 @@ pub(crate) fn end_while_running(sim: &mut Simulation, node_index: usize) -> bool
         return false;
     };
     drop(node.disk.remove_file(&installing.path));
-    drop(node.disk.remove_file(&installing.path.with_file_name(KEPT)));
     if result.is_ok() && installing.heals_disk {
         node.health = DiskHealth::Healthy;
     }

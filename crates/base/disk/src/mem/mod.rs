@@ -380,19 +380,6 @@ impl Disk for MemDisk {
         state.rename(from, to)
     }
 
-    fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.state();
-        state.whole_step(|| format!("link {} {}", from.display(), to.display()))?;
-        let id = state.must_lookup(from)?;
-        state.file(id)?;
-        if state.lookup(to)?.is_some() {
-            return Err(errno(libc::EEXIST));
-        }
-        let (dir, name) = state.parent_of(to)?;
-        state.add_name(dir, name, id);
-        Ok(())
-    }
-
     fn remove_file(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.whole_step(|| format!("remove {}", path.display()))?;

@@ -365,11 +365,6 @@ impl State {
         let id = self.next_id;
         self.next_id += 1;
         self.nodes.insert(id, node);
-        self.add_name(dir, name, id);
-        id
-    }
-
-    pub(super) fn add_name(&mut self, dir: u64, name: String, id: u64) {
         if let Some(Node::Dir(found)) = self.nodes.get_mut(&dir) {
             found.live.insert(name.clone(), id);
         }
@@ -377,6 +372,7 @@ impl State {
             file.links += 1;
         }
         self.names.push(NameOp::Link { dir, name, id });
+        id
     }
 
     pub(super) fn unlink(&mut self, dir: u64, name: &str) {

@@ -12,7 +12,7 @@ use wal::CommittedReader;
 use crate::config::Config;
 use crate::convert::{committed, raft_entry};
 use crate::data_file_opening::{db_options, store_options};
-use crate::message::{GoodCopy, LoadedCopy};
+use crate::message::LoadedCopy;
 
 /// The [`cost`] of the entries in one commit of the copy, and of those that the apply stage keeps in memory for it.
 pub(super) const BATCH_COST_MAX: usize = 16 << 20;
@@ -63,15 +63,6 @@ impl LoadedCopy {
         self.machine.publish();
         self.machine.store().commit_and_compact()
     }
-}
-
-/// Makes the copy the data file. With hard links, there is no moment at which a start, even of etcd, would find none.
-pub(super) fn exchange(disk: &dyn Disk, copy: &GoodCopy, data_file: &Path) -> std::io::Result<()> {
-    if let Some(kept) = &copy.keep_as {
-        (disk.hard_link(data_file, kept)).or_else(|_| disk.rename(data_file, kept))?;
-    }
-    disk.rename(&copy.path, data_file)?;
-    disk::sync_parent(disk, data_file)
 }
 
 /// An estimate of the work that it takes to apply `entry`, in bytes.

@@ -8,6 +8,7 @@
 //! Until the exchange, the copy is a temporary file that the next start removes. The stage takes no Raft snapshots during a
 //! repair, because a start needs a data file that is at least as new as the newest of them.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use api::clock::Instant;
@@ -16,12 +17,12 @@ use types::{LogIndex, Revision, Term};
 
 use super::compaction::Compaction;
 use super::data_file::log_space;
-use super::good_copy::{BATCH_COST_MAX, Failure, cost, exchange};
+use super::good_copy::{BATCH_COST_MAX, Failure, cost};
 use super::{ApplyStage, Installing};
 use crate::convert::{committed, raft_conf_state};
 use crate::data_file_opening::{membership_repair, repair_membership, storage_version};
 use crate::error::{ApplyError, Fatal};
-use crate::message::{GoodCopy, JobDone, JobResult, LoadedCopy, ToApply};
+use crate::message::{JobDone, JobResult, LoadedCopy, ToApply};
 use crate::router::{Job, JobKind, Router};
 
 /// How often we look whether the WAL has synced the entries for the next round.
@@ -29,7 +30,7 @@ const POLL_EVERY: Duration = Duration::from_millis(10);
 
 /// A repair that is under way.
 pub(super) struct Repair {
-    source: GoodCopy,
+    path: PathBuf,
     /// The copy, unless a job has it.
     copy: Option<Box<LoadedCopy>>,
     round: Round,
@@ -75,12 +76,12 @@ impl Repair {
 }
 
 impl ApplyStage {
-    pub(super) fn begin_repair(&mut self, source: GoodCopy, router: &dyn Router) {
+    pub(super) fn begin_repair(&mut self, path: PathBuf, router: &dyn Router) {
         assert!(self.repair.is_none(), "repairs must not overlap");
-        let (disk, config, path) = (self.disk.clone(), self.config.clone(), source.path.clone());
+        let (disk, config) = (self.disk.clone(), self.config.clone());
         let options = self.replica.machine.options().clone();
         self.repair = Some(Repair {
-            source,
+            path: path.clone(),
             copy: None,
             round: self.next_round(),
             is_exchanging: false,
@@ -133,9 +134,11 @@ impl ApplyStage {
             repair.round = self.next_round();
         }
         let Round { goal, revision, .. } = repair.round;
-        if end < goal.0 && self.shared.durable() >= goal.0 {
+        // A round reads the WAL, and a data file that is ahead of the WAL would keep the member from starting after a crash.
+        let is_durable = self.shared.durable() >= goal.0;
+        if end < goal.0 && is_durable {
             copy_job(router, move || copy.advance(goal).map(|()| copy));
-        } else if end != goal.0 || self.is_file_in_use() {
+        } else if end != goal.0 || !is_durable || self.is_file_in_use() {
             repair.copy = Some(copy);
         } else {
             let copied = copy.machine.store().revision();
@@ -145,17 +148,20 @@ impl ApplyStage {
                 ));
             }
             repair.is_exchanging = true;
-            self.begin_exchange(copy.machine, repair.source.clone(), router);
+            self.begin_exchange(copy.machine, repair.path.clone(), router);
         }
         Ok(())
     }
 
-    fn begin_exchange(&mut self, machine: Machine, source: GoodCopy, router: &dyn Router) {
+    fn begin_exchange(&mut self, machine: Machine, path: PathBuf, router: &dyn Router) {
         self.interrupt_defragment();
         self.commits.freeze(true);
         let (disk, data_file) = (self.disk.clone(), self.config.db_path());
         router.job(Job::new(JobKind::Exchange, move |router: &dyn Router| {
-            let exchanged = exchange(&*disk, &source, &data_file).map(|()| Box::new(machine));
+            let renamed = disk.rename(&path, &data_file);
+            let exchanged = renamed
+                .and_then(|()| disk::sync_parent(&*disk, &data_file))
+                .map(|()| Box::new(machine));
             router.to_apply(ToApply::JobDone(JobDone(JobResult::Exchanged(exchanged))));
         }));
     }
@@ -205,6 +211,8 @@ impl ApplyStage {
         if self.shared.is_sidelined() {
             let window = std::mem::take(&mut self.replica.window);
             self.replace_replica(machine, window, version, router);
+            // One of the skipped entries may have asked for that, as a downgrade does.
+            self.commits.want_snapshot();
         } else {
             // The state is the same, so the leases keep their timers.
             machine.take_over_logins(&self.replica.machine);
@@ -215,7 +223,10 @@ impl ApplyStage {
         if self.commits.has_space() {
             log_space(router);
         }
+        // Unlike a snapshot, the copy has the same data as before, so it doesn't settle a dispute.
+        let opponents = std::mem::take(&mut self.comparison.opponents);
         self.serve_new_file(router);
+        self.comparison.opponents = opponents;
         Ok(())
     }
 

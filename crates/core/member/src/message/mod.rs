@@ -223,9 +223,10 @@ pub enum ToApply {
     SendSnapshot(Box<raft::Message>),
     /// Install a snapshot from the leader. The WAL stage has already synced its record of the snapshot.
     Install(Box<raft::Snapshot>),
-    /// Replace the damaged data file with this copy. The stage answers with [`crate::Router::repair_ended`], and mustn't get
+    /// Rename this temporary file over the damaged data file beside it, once it has been brought up to date. It must be checked
+    /// and synced, and have this member's history. The stage answers with [`crate::Router::repair_ended`], and mustn't get
     /// another copy until then.
-    Repair(GoodCopy),
+    Repair(std::path::PathBuf),
     /// The versions reported by those other members that responded.
     PeerVersions(BTreeMap<MemberId, Version>),
     /// The leader has answered a request ([`ToPeer::LeaderRequest`]).
@@ -274,17 +275,6 @@ pub struct Leadership {
     pub(crate) term: Term,
     /// 0 if no leader is known.
     pub(crate) leader: MemberId,
-}
-
-/// A checked and synced replacement for a damaged data file. It has this member's history, at least as far as the damaged
-/// file had it when the driver began to get the copy.
-#[derive(Clone, Debug)]
-pub struct GoodCopy {
-    /// A temporary file beside the data file. If the repair fails, the driver removes it.
-    pub path: std::path::PathBuf,
-    /// An unused name in the same directory, under which the damaged file stays. If the repair fails, that may be a second
-    /// name of the data file.
-    pub keep_as: Option<std::path::PathBuf>,
 }
 
 /// The store in a good copy, which no reader sees yet.

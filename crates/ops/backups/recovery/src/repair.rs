@@ -107,6 +107,10 @@ pub trait Sources {
     fn allow_new_copy(&mut self) -> Result<(), Obstacle> {
         Ok(())
     }
+    /// Fails if the member shouldn't build the copy from its own WAL this time.
+    fn allow_replay(&mut self) -> Result<(), Obstacle> {
+        Ok(())
+    }
     /// The members that answer at once. They are asked first, so that dead ones don't use up the time.
     fn responsive(&mut self, _members: &[Member]) -> BTreeSet<MemberId> {
         BTreeSet::new()
@@ -338,6 +342,11 @@ pub fn offer(
             "its WAL doesn't reach back far enough to compare the histories",
         )),
     }
+}
+
+/// Whether damage to the WAL keeps a member that has committed the entry `last` from comparing its history.
+pub fn has_damaged_witness(dirs: &Directories, last: (LogIndex, Term)) -> bool {
+    matches!(witness(&dirs.disk, &dirs.wal_dir(), last, last.0), Err(Error::Wal(error)) if error.is_damage())
 }
 
 /// The newest witness up to `index` in a WAL that has committed the entry `last`.
@@ -616,7 +625,7 @@ impl<'a> Repair<'a> {
             }
         }
         sources.allow_new_copy()?;
-        match self.replay_everything() {
+        match sources.allow_replay().and_then(|()| self.replay_everything()) {
             Ok(path) => return Ok(GoodCopy::new("its own WAL", &path)),
             Err(obstacle) => obstacles.push(obstacle),
         }

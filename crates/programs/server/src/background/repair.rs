@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -17,14 +17,14 @@ use doubts::Doubt;
 use gocompat::log::LogLine;
 use listener::{Listener, ListenerKind};
 use logging::Log;
-use member::{Availability, GoodCopy};
+use member::Availability;
 use mutex::lock;
 use raft::Message;
 use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Responder, Transport};
 use recovery::Directories;
 use recovery::repair::{
     Obstacle, Repair, Request, Running, Settings, Sources, Witness, check_limit, copy_for, copy_own_file,
-    find_damage, is_intact, keep_damaged_file, newest_backup, restore_backup,
+    find_damage, has_damaged_witness, is_intact, keep_damaged_file, newest_backup, restore_backup,
 };
 use state_machine::Member;
 use types::{ClusterId, LogIndex, MemberId};
@@ -267,8 +267,6 @@ pub fn begin(
             retry_while_damaged(&common, log, || check_restart(&common, &dirs));
             return drop(events.send(Event::MayRepair));
         }
-        // A disk that has damaged one file may have damaged the other, and the repair needs the newest entries.
-        common.shared.wal_is_suspect.store(true, Ordering::SeqCst);
         let mut others = Others::new(&common.dialer, &dirs, backups.as_ref(), Asker::Running(&common));
         others.cluster_id = common.shared.cluster_id;
         others.member_id = common.shared.member_id;
@@ -319,14 +317,18 @@ fn repair_running(
     others.are_backups_for_later = offered_bytes.is_some() && others.since.elapsed() < MEMBERS_FIRST;
     let applied = mvcc::schema::consistent_index(&common.views.load().db);
     shared.hold_wal_for_repair(applied.ok().map(|(index, _)| index));
-    let found = running(common)
-        .and_then(|member| copy_for(dirs, settings(&common.config), member, others, unix_ms()));
+    let found = running(common).and_then(|member| {
+        // A disk that has damaged one file may have damaged the other. After a scrub, the new entries go to another segment.
+        if has_damaged_witness(dirs, member.committed) {
+            shared.wal_is_suspect.store(true, Ordering::SeqCst);
+        }
+        copy_for(dirs, settings(&common.config), member, others, unix_ms())
+    });
+    let has_found = found.is_ok();
     let repaired = match found {
-        Ok(copy) => replace_data_file(common, dirs, copy.path).map(|kept| {
+        Ok(copy) => replace_data_file(common, dirs, &copy.path).map(|kept| {
             *lock(&common.metrics.findings.repaired_at) = Some(Instant::now());
-            let kept = kept.map_or("deleted for lack of room".to_owned(), |path| {
-                path.display().to_string()
-            });
+            let kept = kept.map_or("deleted".to_owned(), |path| path.display().to_string());
             let line = log.warn(REPAIRED).text("source", &copy.source);
             line.text("damaged-file", kept)
                 .span("took", began.elapsed())
@@ -334,11 +336,12 @@ fn repair_running(
         }),
         Err(_) if reads_again(common, &mut others.recheck) => {
             copy_own_file(dirs, &common.views.load().db.clone())
-                .and_then(|path| install(common, dirs, GoodCopy { path, keep_as: None }))
+                .and_then(|path| install(common, &path))
                 .map(|()| log.warn(READS_AGAIN).emit())
         }
         Err(obstacle) => Err(obstacle),
     };
+    others.has_lost_copy = has_found && repaired.is_err();
     shared.hold_wal_for_repair(None);
     repaired
 }
@@ -364,34 +367,37 @@ fn running(common: &Common) -> Result<Running, Obstacle> {
 }
 
 /// Installs the copy at `path`, and returns where the damaged file is now, unless it had to go.
-fn replace_data_file(
-    common: &Common,
-    dirs: &Directories,
-    path: PathBuf,
-) -> Result<Option<PathBuf>, Obstacle> {
-    let damaged = common.views.load().db.clone();
-    // The copy has been compared with every readable page, so it isn't worth a full disk to keep those.
-    let may_go = damaged.has_checksums() && check_room(dirs, damaged.size()).is_err();
-    drop(damaged);
-    let keep_as = (!may_go)
-        .then(|| wal::broken_path(&*dirs.disk, &dirs.data_file()))
-        .transpose();
-    let keep_as = keep_as.inspect_err(|_| drop(dirs.disk.remove_file(&path)));
-    let kept = keep_as.map_err(recovery::Error::from)?;
-    let keep_as = kept.clone();
-    install(common, dirs, GoodCopy { path, keep_as })?;
+fn replace_data_file(common: &Common, dirs: &Directories, path: &Path) -> Result<Option<PathBuf>, Obstacle> {
+    let kept = link_damaged_file(common, dirs).inspect_err(|_| drop(std::fs::remove_file(path)))?;
+    install(common, path).inspect_err(|_| drop(kept.as_ref().map(std::fs::remove_file)))?;
     // If this fails, the file is just as safe where it is.
     Ok(kept.map(|kept| keep_damaged_file(dirs, &kept, unix_ms()).unwrap_or(kept)))
 }
 
-fn install(common: &Common, dirs: &Directories, copy: GoodCopy) -> Result<(), Obstacle> {
-    let installed = common.driver.install_copy(copy.clone());
-    if installed.is_err() {
-        for path in [Some(copy.path), copy.keep_as].into_iter().flatten() {
-            drop(dirs.disk.remove_file(&path));
-        }
+/// Gives the damaged file a second name. If we moved it, a start after a crash could find no data file.
+fn link_damaged_file(common: &Common, dirs: &Directories) -> Result<Option<PathBuf>, Obstacle> {
+    let damaged = common.views.load().db.clone();
+    let link = wal::broken_path(&*dirs.disk, &dirs.data_file()).map_err(recovery::Error::from)?;
+    // The copy has been compared with every readable page of such a file, so keeping it isn't worth a full disk.
+    let may_go = damaged.has_checksums();
+    if may_go && check_room(dirs, damaged.size()).is_err() {
+        return Ok(None);
     }
-    installed.map_err(Obstacle::Passing)
+    match std::fs::hard_link(dirs.data_file(), &link) {
+        Ok(()) => Ok(Some(link)),
+        Err(_) if may_go => Ok(None),
+        Err(error) => Err(Obstacle::Passing(format!(
+            "{} can't be created: {error}",
+            link.display()
+        ))),
+    }
+}
+
+fn install(common: &Common, path: &Path) -> Result<(), Obstacle> {
+    common.driver.install_copy(path.to_owned()).map_err(|reason| {
+        drop(std::fs::remove_file(path));
+        Obstacle::Passing(format!("the good copy can't be installed: {reason}"))
+    })
 }
 
 /// The size in bytes of the largest data file that a connected member could send us, or `None` if none could.
@@ -471,6 +477,8 @@ struct Others<'a> {
     are_for_later: bool,
     /// Whether we leave the backups alone, because a member is going to offer its data once it has compared it.
     are_backups_for_later: bool,
+    /// Whether the last copy couldn't be installed. One from the WAL would only fail again, so the others get a turn.
+    has_lost_copy: bool,
     /// When we began to look for a copy.
     since: Instant,
     listing: doctor_host::MayHang,
@@ -498,6 +506,7 @@ impl<'a> Others<'a> {
             answers_by: None,
             are_for_later: false,
             are_backups_for_later: false,
+            has_lost_copy: false,
             since: Instant::now(),
             listing: doctor_host::MayHang::new(),
             trial: None,
@@ -569,6 +578,13 @@ impl Sources for Others<'_> {
             true => Err(Obstacle::Passing(
                 "the cluster may need our vote first".to_owned(),
             )),
+            false => Ok(()),
+        }
+    }
+
+    fn allow_replay(&mut self) -> Result<(), Obstacle> {
+        match self.has_lost_copy {
+            true => Err(Obstacle::Passing("its WAL will be tried again".to_owned())),
             false => Ok(()),
         }
     }

@@ -37,8 +37,8 @@ use std::time::Duration;
 use logging::Log;
 use member::frontend::{ApplyRequest, RaftRequest};
 use member::{
-    ApplyStage, BackendStage, ClusterInfo, ConsensusStage, Fatal, GoodCopy, JobKind, LogStage, Member,
-    Router, Shared, ToApply, ToBackend, ToRaft, ToWal,
+    ApplyStage, BackendStage, ClusterInfo, ConsensusStage, Fatal, JobKind, LogStage, Member, Router, Shared,
+    ToApply, ToBackend, ToRaft, ToWal,
 };
 use mutex::lock;
 use rafthttp::Transport;
@@ -218,7 +218,7 @@ impl Driver {
     }
 
     /// Has the member replace its damaged data file with `copy`, and waits for the result. Calls must not overlap.
-    pub fn install_copy(&self, copy: GoodCopy) -> Result<(), String> {
+    pub fn install_copy(&self, copy: std::path::PathBuf) -> Result<(), String> {
         let (waiter, result) = channel();
         *lock(&self.repair_waiter) = Some(waiter);
         self.to_apply(ToApply::Repair(copy));

@@ -344,11 +344,6 @@ pub fn offer(
     }
 }
 
-/// Whether damage to the WAL keeps a member that has committed the entry `last` from comparing its history.
-pub fn has_damaged_witness(dirs: &Directories, last: (LogIndex, Term)) -> bool {
-    matches!(witness(&dirs.disk, &dirs.wal_dir(), last, last.0), Err(Error::Wal(error)) if error.is_damage())
-}
-
 /// The newest witness up to `index` in a WAL that has committed the entry `last`.
 fn witness(
     disk: &Arc<dyn Disk>,

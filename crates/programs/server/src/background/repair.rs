@@ -24,7 +24,7 @@ use rafthttp::{Call, Count, Dialer, HttpRequest, HttpResponse, RaftHandler, Resp
 use recovery::Directories;
 use recovery::repair::{
     Obstacle, Repair, Request, Running, Settings, Sources, Witness, check_limit, copy_for, copy_own_file,
-    find_damage, has_damaged_witness, is_intact, keep_damaged_file, newest_backup, restore_backup,
+    find_damage, is_intact, keep_damaged_file, newest_backup, restore_backup,
 };
 use state_machine::Member;
 use types::{ClusterId, LogIndex, MemberId};
@@ -319,7 +319,8 @@ fn repair_running(
     shared.hold_wal_for_repair(applied.ok().map(|(index, _)| index));
     let found = running(common).and_then(|member| {
         // A disk that has damaged one file may have damaged the other. After a scrub, the new entries go to another segment.
-        if has_damaged_witness(dirs, member.committed) {
+        let mut reader = wal::CommittedReader::new(dirs.disk.clone(), dirs.wal_dir());
+        if !matches!(reader.read(member.committed.0, member.committed), Ok(Some(_))) {
             shared.wal_is_suspect.store(true, Ordering::SeqCst);
         }
         copy_for(dirs, settings(&common.config), member, others, unix_ms())

@@ -379,8 +379,8 @@ fn replace_data_file(common: &Common, dirs: &Directories, path: &Path) -> Result
 fn link_damaged_file(common: &Common, dirs: &Directories) -> Result<Option<PathBuf>, Obstacle> {
     let damaged = common.views.load().db.clone();
     let link = wal::broken_path(&*dirs.disk, &dirs.data_file()).map_err(recovery::Error::from)?;
-    // The copy has been compared with every readable page of such a file, so keeping it isn't worth a full disk.
-    let may_go = damaged.has_checksums();
+    // The copy has been checked against the readable keys of such a file, so keeping it isn't worth a full disk.
+    let may_go = damaged.has_checksums() && mvcc::schema::consistent_index(&damaged).is_ok();
     if may_go && check_room(dirs, damaged.size()).is_err() {
         return Ok(None);
     }

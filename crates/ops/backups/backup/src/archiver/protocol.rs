@@ -104,6 +104,8 @@ pub struct Observation {
     pub is_ready: bool,
     /// Whether the member serves reads despite not being ready, which it does after a while without a leader.
     pub is_readable: bool,
+    /// Whether the member is sidelined or outvoted, so that `revision` may be wrong.
+    pub distrusts_data: bool,
     /// Whether the member has stopped applying entries.
     pub is_stopped: bool,
     /// This member's ID.

@@ -53,12 +53,9 @@ impl Samples {
         let is_full = self.waiting.len() == SAMPLES_MAX;
         let is_late = is_full || self.connected_at.is_none() || time < self.late_until;
         self.connected_at = seen.is_connected().then_some(time).or(self.connected_at);
-        if seen.applied
-            <= self
-                .waiting
-                .back()
-                .map_or(self.archived, |last| last.sample.index)
-        {
+        let sampled = self.waiting.back().map(|last| last.sample.index);
+        // A log file with a wrong revision would look like another history to the other members, and to a restore.
+        if seen.distrusts_data || seen.applied <= sampled.unwrap_or(self.archived) {
             return;
         }
         let mut next = Waiting {

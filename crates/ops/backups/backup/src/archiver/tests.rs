@@ -222,6 +222,25 @@ fn the_rate_limit_is_lifted_only_if_much_wal_waits_for_the_backup() {
 }
 
 #[test]
+fn a_member_that_distrusts_its_data_uploads_none_of_its_revisions() {
+    let (mut leader, end) = (Leader::new(), file(OWN, 5));
+    let answer = |action: &Action| match action {
+        Action::Prune(_) => Some(Outcome::Pruned(Vec::new())),
+        _ => target(&end)(action),
+    };
+    assert!(leader.until(20, answer).is_none());
+    (leader.seen.is_ready, leader.seen.distrusts_data) = (false, true);
+    leader.apply(11, 1);
+    assert!(leader.until(200, answer).is_none());
+    (leader.seen.is_ready, leader.seen.distrusts_data) = (true, false);
+    leader.apply(11, 6);
+    assert!(matches!(
+        leader.until(100, answer),
+        Some((_, Action::Upload { .. }))
+    ));
+}
+
+#[test]
 fn a_large_backlog_is_uploaded_before_the_interval_ends() {
     for (bytes, seconds) in [(999, 45), (1000, 0)] {
         let (mut leader, end) = (Leader::new(), file(OWN, 5));

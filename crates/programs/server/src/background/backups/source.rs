@@ -76,6 +76,8 @@ impl Source {
 
     pub(super) fn observe(&self) -> Observation {
         let shared = &self.shared;
+        // A member publishes its repaired store before it trusts that, so we have to look in the opposite order.
+        let distrusts_data = shared.distrusts_data().is_some();
         let view = self.views.load();
         let info = self.shared.cluster_info();
         let others = info
@@ -92,10 +94,9 @@ impl Source {
             durable: shared.durable(),
             data_file_bytes: view.db.size(),
             // A backup of data that is in doubt would take the place of the last good one.
-            is_ready: shared.is_ready()
-                && shared.distrusts_data().is_none()
-                && shared.counters.data_differs.get() == 0,
+            is_ready: shared.is_ready() && !distrusts_data && shared.counters.data_differs.get() == 0,
             is_readable: shared.is_readable(),
+            distrusts_data,
             is_stopped: shared.raft_status.is_stopped(),
             own: shared.member_id,
             // A fenced member must not add to the backups, which may by now be another cluster's.

@@ -68,6 +68,7 @@ mod inspect;
 mod open;
 mod purge;
 mod record;
+mod reserve;
 mod salvage;
 mod scan;
 mod scrub;
@@ -85,6 +86,7 @@ pub use inspect::{Summary, check, has_other_members, read, snapshot_record_befor
 pub use open::Recovered;
 pub use purge::{Segments, purge};
 pub use record::{ConfState, Entry, EntryKind, HardState, Record, SnapshotRecord};
+pub use reserve::Reserve;
 pub use salvage::{Salvaged, salvage};
 pub use scan::{Located, Records, Tail};
 pub use scrub::{Scrub, Scrubbed};

@@ -7,7 +7,7 @@ use disk::Disk;
 use mvcc::Store;
 use state_machine::{Machine, Quota};
 use types::{LogIndex, Term};
-use wal::CommittedReader;
+use wal::{CommittedReader, Reserve};
 
 use crate::config::Config;
 use crate::convert::{committed, raft_entry};
@@ -36,6 +36,7 @@ impl LoadedCopy {
         let mut copy = LoadedCopy {
             machine: Machine::restore(store, options)?,
             reader: CommittedReader::new(disk.clone(), config.wal_dir()),
+            reserve: Reserve::new(disk, path),
         };
         copy.commit()?;
         Ok(copy)
@@ -55,13 +56,15 @@ impl LoadedCopy {
                 self.commit()?;
             }
         }
-        Ok(self.commit()?)
+        self.commit()
     }
 
     /// Finishes the compactions too, or their rows would count against the quota.
-    fn commit(&mut self) -> Result<(), mvcc::Error> {
+    fn commit(&mut self) -> Result<(), Failure> {
         self.machine.publish();
-        self.machine.store().commit_and_compact()
+        let store = self.machine.store();
+        self.reserve.check(store.pending().bytes)?;
+        Ok(store.commit_and_compact()?)
     }
 }
 

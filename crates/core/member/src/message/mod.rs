@@ -281,6 +281,7 @@ pub struct Leadership {
 pub(crate) struct LoadedCopy {
     pub(crate) machine: Machine,
     pub(crate) reader: wal::CommittedReader,
+    pub(crate) reserve: wal::Reserve,
 }
 
 /// The result of a job of the apply stage.

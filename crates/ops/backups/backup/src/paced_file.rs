@@ -39,16 +39,12 @@ impl PacedFile<'_> {
         if disk.f_bavail.saturating_mul(disk.f_frsize) >= reserve {
             return Ok(());
         }
-        Err(reserve_reached(reserve))
+        let text = format!(
+            "less than {} would stay free on this disk",
+            gocompat::format_size(reserve)
+        );
+        Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
-}
-
-pub(crate) fn reserve_reached(reserve_bytes: u64) -> io::Error {
-    let text = format!(
-        "less than {} would stay free on this disk",
-        gocompat::format_size(reserve_bytes)
-    );
-    io::Error::new(io::ErrorKind::StorageFull, text)
 }
 
 impl Write for PacedFile<'_> {

@@ -13,16 +13,13 @@ use serde::{Deserialize, Serialize};
 use state_machine::author::{Origin, Proposal};
 use state_machine::{Committed, Machine, OpKind};
 use types::{LogIndex, MemberId, Revision, Term};
-use wal::{Entry, EntryKind};
+use wal::{Entry, EntryKind, Reserve};
 
 use crate::error::Error;
-use crate::paced_file::reserve_reached;
 
 /// The replayer commits when its uncommitted changes exceed either of these limits.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 const PENDING_OPS_MAX: usize = 20_000;
-/// A replay leaves this much of the disk free for the WAL of a member, or an eighth of what it found free if that is less.
-pub(crate) const RESERVE_BYTES: u64 = 2 * wal::SEGMENT_BYTES;
 
 /// The member settings that affect an entry's result, which a replay must therefore reproduce. See
 /// [`state_machine::Options`] for the fields.
@@ -63,9 +60,8 @@ pub struct Doubts {
 pub struct Replayer {
     machine: Machine,
     file: Arc<dyn disk::File>,
-    disk: Arc<dyn Disk>,
     path: PathBuf,
-    reserve_bytes: u64,
+    reserve: Reserve,
     doubts: Option<Doubts>,
     /// The origin of each new revision, once somebody has asked for that.
     pub(crate) origins: Option<BTreeMap<Revision, Origin>>,
@@ -102,8 +98,7 @@ impl Replayer {
         Ok(Replayer {
             machine,
             file,
-            disk: disk.clone(),
-            reserve_bytes: RESERVE_BYTES.min(disk.free_bytes(data_file).unwrap_or(0) / 8),
+            reserve: Reserve::new(disk, data_file),
             path: data_file.to_owned(),
             doubts: None,
             origins: None,
@@ -241,10 +236,7 @@ impl Replayer {
     /// the free space each time.
     fn commit(&mut self) -> Result<(), Error> {
         let store = self.machine.store();
-        let needed = self.reserve_bytes + store.pending().bytes as u64;
-        if self.disk.free_bytes(&self.path).is_some_and(|free| free < needed) {
-            return Err(Error::work_dir(&self.path)(reserve_reached(self.reserve_bytes)));
-        }
+        (self.reserve.check(store.pending().bytes)).map_err(Error::work_dir(&self.path))?;
         Ok(store.commit_and_compact()?)
     }
 }

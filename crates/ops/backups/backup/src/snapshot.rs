@@ -106,7 +106,7 @@ impl Snapshot {
             .open(path)?;
         io::copy(
             &mut self.reader()?.take(self.content.bytes - CHECKSUM_BYTES),
-            &mut PacedFile::with_reserve(&file, crate::replayer::RESERVE_BYTES),
+            &mut PacedFile::with_reserve(&file, wal::Reserve::BYTES_MAX),
         )?;
         file.sync_all()
     }

@@ -118,13 +118,7 @@ impl Folder {
         let fill = || {
             self.write_record(disk, Extent::of_rows(rows))?;
             let file = disk.open(&self.path.join("db"), Open::CreateNew)?;
-            let mut offset = 0;
-            for chunk in rows.stream().into_chunks() {
-                let chunk = chunk?;
-                file.write_at(&chunk, offset)?;
-                offset += chunk.len() as u64;
-            }
-            file.sync_all()?;
+            rows.stream().save(&*file)?;
             disk.sync_dir(&self.path)
         };
         fill().inspect_err(|_| drop(disk.remove_dir_all(&self.path)))

@@ -9,6 +9,7 @@ use crate::meta::Meta;
 use crate::snapshot::{Snapshot, Wait};
 
 const CHUNK_BYTES: u64 = 64 << 10;
+const UNSYNCED_CHUNKS_MAX: usize = 32;
 
 /// Produces a copy of the file as of one snapshot, in chunks. Reading a chunk may wait for the disk.
 ///
@@ -75,6 +76,21 @@ impl Stream {
     /// Converts the stream into an iterator over its remaining chunks, with errors wrapped in `std::io::Error`.
     pub fn into_chunks(mut self) -> impl Iterator<Item = std::io::Result<Bytes>> {
         std::iter::from_fn(move || self.next_chunk().map_err(std::io::Error::other).transpose())
+    }
+
+    /// Writes the remaining chunks to the empty `file`, and syncs it. It also syncs on the way, because a WAL sync may
+    /// have to wait for other files' unsynced data.
+    pub fn save(self, file: &dyn disk::File) -> std::io::Result<()> {
+        let mut offset = 0;
+        for (number, chunk) in (1..).zip(self.into_chunks()) {
+            let chunk = chunk?;
+            file.write_at(&chunk, offset)?;
+            offset += chunk.len() as u64;
+            if number % UNSYNCED_CHUNKS_MAX == 0 {
+                file.sync_data()?;
+            }
+        }
+        file.sync_all()
     }
 
     /// The next chunk of at most 64 KiB, or `None` at the end.

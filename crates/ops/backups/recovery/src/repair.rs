@@ -33,8 +33,6 @@ use crate::replay::{self, Log};
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// How many empty entries, which prove nothing, we skip in search of a witness. Each election adds one.
 const EMPTY_ENTRIES_MAX: u64 = 32;
-/// A copy is synced after this many chunks of 64 KiB, because a WAL sync may have to wait for other files' unsynced data.
-const UNSYNCED_CHUNKS_MAX: usize = 32;
 
 /// Why a source, or the whole repair, is of no use. The text is a clause for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -304,21 +302,9 @@ pub fn check_limit(dirs: &Directories, repairs_max: usize, unix_ms: u64) -> Resu
 /// Copies `rows`, the data file of a running member, to a temporary file. This fails unless its damage has passed.
 pub fn copy_own_file(dirs: &Directories, rows: &bbolt::Snapshot) -> Result<PathBuf, Obstacle> {
     let path = dirs.data_file().with_extension("tmp.copy");
-    let write = || {
-        let file = dirs.disk.open(&path, disk::Open::Truncate)?;
-        let mut offset = 0;
-        for (number, chunk) in (1..).zip(rows.stream().into_chunks()) {
-            let chunk = chunk?;
-            file.write_at(&chunk, offset)?;
-            offset += chunk.len() as u64;
-            if number % UNSYNCED_CHUNKS_MAX == 0 {
-                file.sync_data()?;
-            }
-        }
-        file.sync_all()
-    };
+    let file = dirs.disk.open(&path, disk::Open::Truncate);
     evict_data_file(dirs);
-    let obstacle = match write() {
+    let obstacle = match file.and_then(|file| rows.stream().save(&*file)) {
         Ok(()) if dirs.end_if_intact(&path).is_some() => return Ok(path),
         Ok(()) => Obstacle::passing("the copy is damaged too"),
         Err(error) => Obstacle::Passing(error.to_string()),

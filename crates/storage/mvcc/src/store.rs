@@ -120,7 +120,7 @@ impl Store {
         checkpoint: Option<Checkpoint>,
     ) -> Result<(Store, ViewSource), Error> {
         let restored = restore(&db.snapshot(), checkpoint)?;
-        let mut store = Store::build(db, options, restored, None)?;
+        let mut store = Store::build(db, options, restored)?;
         if store.resume_compaction()? {
             store.publish();
         }
@@ -132,22 +132,9 @@ impl Store {
     /// serve clients nor commit.
     pub fn open_without_keys(db: bbolt::Db) -> Result<(Store, ViewSource), Error> {
         let restored = restore_without_keys(&db.snapshot())?;
-        let store = Store::build(db, StoreOptions::default(), restored, None)?;
+        let store = Store::build(db, StoreOptions::default(), restored)?;
         let source = store.source.clone();
         Ok((store, source))
-    }
-
-    /// Opens a store that takes over the readers of an existing store, for when the data file has been replaced.
-    /// Readers of `source` keep seeing the old store until the new store first calls [`Store::publish`].
-    pub fn open_replacement(
-        db: bbolt::Db,
-        options: StoreOptions,
-        source: &ViewSource,
-    ) -> Result<Store, Error> {
-        let restored = restore(&db.snapshot(), None)?;
-        let mut store = Store::build(db, options, restored, Some(source))?;
-        store.resume_compaction()?;
-        Ok(store)
     }
 
     /// Makes [`Store::publish`] update `source` from now on. Its readers keep seeing their old store until then.
@@ -166,12 +153,7 @@ impl Store {
         Ok(scheduled.is_some())
     }
 
-    fn build(
-        db: bbolt::Db,
-        options: StoreOptions,
-        restored: Restored,
-        source: Option<&ViewSource>,
-    ) -> Result<Store, Error> {
+    fn build(db: bbolt::Db, options: StoreOptions, restored: Restored) -> Result<Store, Error> {
         let snapshot = db.snapshot();
         let backend = Backend::new(snapshot.clone())?;
         let consistent = crate::schema::consistent_index(&snapshot)?;
@@ -198,7 +180,7 @@ impl Store {
             recent: recent.reader().clone(),
             committed_revision: revision,
         };
-        let source = source.map_or_else(|| ViewSource::new(Arc::new(view)), ViewSource::clone);
+        let source = ViewSource::new(Arc::new(view));
         Ok(Store {
             db,
             source,

@@ -173,12 +173,13 @@ impl ApplyStage {
         self.comparison.hurry(self.now);
     }
 
-    /// Starts over, because a snapshot has replaced the data file by `rows`.
+    /// Starts over, because `rows` has replaced the data file. That alone settles no dispute.
     pub(super) fn restart_comparison(&mut self, rows: &bbolt::Snapshot) {
         self.key_check = KeyCheck::default();
         let fresh = Comparison::new(&self.config, &self.shared, rows, self.now);
         let old = std::mem::replace(&mut self.comparison, fresh);
         self.comparison.clients = old.clients;
+        self.comparison.opponents = old.opponents;
         self.comparison.recorded_opponents = old.recorded_opponents;
         if !self.comparison.clients.is_empty() {
             self.comparison.hurry(self.now);

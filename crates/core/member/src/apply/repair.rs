@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use api::clock::Instant;
-use state_machine::Machine;
+use state_machine::{Effect, Machine};
 use types::{LogIndex, Revision, Term};
 
 use super::compaction::Compaction;
@@ -42,7 +42,7 @@ pub(super) struct Repair {
 struct Round {
     /// The entry with which it ends.
     goal: (LogIndex, Term),
-    /// The member's own revision at that entry. A sidelined member only has that of an earlier one.
+    /// The member's own revision at that entry, or at the last one that it has applied if it is sidelined.
     revision: Revision,
     /// The entries that have arrived since, unless there have been too many.
     backlog: Option<Vec<raft::Entry>>,
@@ -210,9 +210,13 @@ impl ApplyStage {
             .map_err(|error| Fatal::new(&self.shared.data_file, &error))?;
         if self.shared.is_sidelined() {
             let window = std::mem::take(&mut self.replica.window);
+            let versions = (self.replica.machine.membership().version).zip(machine.membership().version);
             self.replace_replica(machine, window, version, router);
-            // One of the skipped entries may have asked for that, as a downgrade does.
-            self.commits.want_snapshot();
+            // The new replica reflects all other effects of the entries that we have skipped.
+            if let Some((from, to)) = versions.filter(|(from, to)| to < from) {
+                let lowered = Effect::ClusterVersionLowered { from, to };
+                self.take_effect(self.last_entry.0, lowered, router);
+            }
         } else {
             // The state is the same, so the leases keep their timers.
             machine.take_over_logins(&self.replica.machine);
@@ -223,10 +227,7 @@ impl ApplyStage {
         if self.commits.has_space() {
             log_space(router);
         }
-        // Unlike a snapshot, the copy has the same data as before, so it doesn't settle a dispute.
-        let opponents = std::mem::take(&mut self.comparison.opponents);
         self.serve_new_file(router);
-        self.comparison.opponents = opponents;
         Ok(())
     }
 

@@ -227,6 +227,8 @@ impl ApplyStage {
         if self.commits.replaced(snapshot.index) {
             log_space(router);
         }
+        // We now have the leader's data, so our disputes are over.
+        self.comparison.opponents.clear();
         self.serve_new_file(router);
         router.log(
             LogLine::info("applied snapshot")
@@ -272,7 +274,7 @@ impl ApplyStage {
         }
     }
 
-    /// Publishes the store of a new data file, and starts over with the work that concerns a file.
+    /// Publishes the store of a new data file, and restarts its checkpoints, scrubs and comparisons.
     pub(super) fn serve_new_file(&mut self, router: &dyn Router) {
         for task in [checkpoints::TASK, comparison::TASK, scrubbing::TASK] {
             self.shared.chores.forget(task);
@@ -330,6 +332,7 @@ fn replace_data_file(
     // `overtaken`, the store of an older snapshot, had to stay open until now because it held the file lock. Drop it
     // before loading the new store, to free its memory.
     drop(overtaken);
-    let store = Store::open_replacement(db, store_options(config), views).map_err(|error| damaged(&error))?;
+    let (mut store, _) = Store::open(db, store_options(config)).map_err(|error| damaged(&error))?;
+    store.take_over_readers(views);
     Machine::restore(store, options).map_err(|error| damaged(&error))
 }

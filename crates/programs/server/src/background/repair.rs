@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::Sender;
@@ -62,6 +63,14 @@ const PROMPT_ANSWER: Duration = Duration::from_millis(500);
 const SYNC_POLL: Duration = Duration::from_millis(10);
 /// How many pages we read at a time to see whether the damage has gone.
 const RECHECK_PAGES: u64 = 256;
+/// The errors of a file system that has no hard links, or no room for another.
+const NO_LINK: [ErrorKind; 5] = [
+    ErrorKind::PermissionDenied,
+    ErrorKind::Unsupported,
+    ErrorKind::TooManyLinks,
+    ErrorKind::StorageFull,
+    ErrorKind::QuotaExceeded,
+];
 
 const REPAIRED: &str = "repaired the data file; check this machine's disk";
 const READS_AGAIN: &str = "the data file can be read again; check this machine's disk";
@@ -303,7 +312,7 @@ fn retry_while_damaged(common: &Common, log: &Log, mut attempt: impl FnMut() -> 
 }
 
 /// Gets a good copy, and has the member install it. `first_bytes` is the size of the data file when the damage was found. The file
-/// may have grown since because it can't be compacted, but a copy can.
+/// may have grown since then for lack of compactions, which a copy catches up on.
 fn repair_running(
     common: &Common,
     others: &mut Others<'_>,
@@ -367,7 +376,7 @@ fn running(common: &Common) -> Result<Running, Obstacle> {
     })
 }
 
-/// Installs the copy at `path`, and returns where the damaged file is now, unless it had to go.
+/// Installs the copy at `path`, and returns where the damaged file is now, or `None` if it has been deleted.
 fn replace_data_file(common: &Common, dirs: &Directories, path: &Path) -> Result<Option<PathBuf>, Obstacle> {
     let kept = link_damaged_file(common, dirs).inspect_err(|_| drop(std::fs::remove_file(path)))?;
     install(common, path).inspect_err(|_| drop(kept.as_ref().map(std::fs::remove_file)))?;
@@ -386,7 +395,7 @@ fn link_damaged_file(common: &Common, dirs: &Directories) -> Result<Option<PathB
     }
     match std::fs::hard_link(dirs.data_file(), &link) {
         Ok(()) => Ok(Some(link)),
-        Err(_) if may_go => Ok(None),
+        Err(error) if may_go && NO_LINK.contains(&error.kind()) => Ok(None),
         Err(error) => Err(Obstacle::Passing(format!(
             "{} can't be created: {error}",
             link.display()

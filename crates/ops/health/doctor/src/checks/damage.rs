@@ -81,7 +81,7 @@ fn damaged_data_file(member: &Member) -> Option<Finding> {
             "on its machine. Its log says what the repair is waiting for",
         )
         .advise(
-            "Unless that log says so, don't restart it, because it may not serve again. See docs/runbooks/corruption.md.",
+            "Only restart it if its log asks for that, because it may not serve again. See docs/runbooks/corruption.md.",
         );
     Some(finding)
 }

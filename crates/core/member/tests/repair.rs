@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use api::etcdserverpb::{Compare, InternalRaftRequest, TxnRequest, compare};
+use api::etcdserverpb::{AuthUserAddRequest, Compare, InternalRaftRequest, TxnRequest, compare};
+use api::membershippb::{ClusterVersionSetRequest, DowngradeInfoSetRequest};
 use disk::mem::{CrashMode, MemDisk};
 use disk::{Disk, Open};
 use member::{ApplyRequest, Config, JobKind, Router, ToApply};
@@ -222,6 +223,77 @@ fn a_member_goes_on_with_its_damaged_file_if_the_exchange_fails() {
     assert_is_sound(&mut trio, leader);
 }
 
+#[test]
+fn a_copy_does_not_take_the_last_of_the_disk() {
+    let (mut trio, leader) = start();
+    let [at, _] = others(leader);
+    damage(&mut trio, at);
+    let copy = copy_of(&trio.members[leader], &trio.disks[at], &trio.configs[at]);
+    (0..16).for_each(|_| trio.call(at, put_sized("meanwhile", 1 << 19)));
+    trio.pass(5 * SECOND);
+    // These writes would fit into the copy, but would leave little for the WAL.
+    trio.disks[at].set_space(Some(trio.disks[at].used_bytes() + (9 << 20)));
+    trio.members[at].queues.to_apply(copy);
+    assert!(result(&mut trio, at).is_err_and(|reason| reason.contains("would stay free")));
+}
+
+#[test]
+fn a_repair_settles_no_dispute() {
+    let (mut trio, leader) = start();
+    let [at, third] = others(leader);
+    let (member, opponent) = (trio.id(at), trio.id(third));
+    let dispute = doubts::Doubt::Disputed { member, opponent };
+    doubts::add(&trio.disks[at], &trio.configs[at].data_dir, dispute).unwrap();
+    trio.paused.insert(third);
+    trio.cut.extend([(at, leader), (leader, at)]);
+    let copy = copy_of(&trio.members[at], &trio.disks[at], &trio.configs[at]);
+    let ToApply::Repair(path) = copy else {
+        unreachable!()
+    };
+    // A start would remove the copy.
+    let kept = path.with_file_name("kept");
+    trio.disks[at].rename(&path, &kept).unwrap();
+    trio.restart(at);
+    damage(&mut trio, at);
+    trio.members[at].queues.to_apply(ToApply::Repair(kept));
+    assert_eq!(result(&mut trio, at), Ok(()));
+    trio.pass(70 * SECOND);
+    assert_eq!(trio.members[at].member.shared.counters.data_differs.get(), 1);
+}
+
+/// A watch of a deleted user must not go on with the rights of a new user who has the same name.
+#[test]
+fn a_member_remembers_when_its_users_were_added() {
+    let (mut trio, leader) = start();
+    let auth_user_add = Some(AuthUserAddRequest {
+        name: "user".into(),
+        hashed_password: "I3B3".into(),
+        ..Default::default()
+    });
+    trio.call(
+        leader,
+        InternalRaftRequest {
+            auth_user_add,
+            ..Default::default()
+        },
+    );
+    trio.pass(SECOND);
+    damage(&mut trio, leader);
+    begin(&mut trio, leader, others(leader)[0]);
+    assert_eq!(result(&mut trio, leader), Ok(()));
+    let view = trio.members[leader].member.views.load();
+    let earlier = state_machine::Caller {
+        user: "user".into(),
+        revision: 1,
+    };
+    assert!(
+        state_machine::Shared::of(&view)
+            .unwrap()
+            .auth
+            .has_replaced(&earlier)
+    );
+}
+
 /// With nobody to hand over to, a sidelined member stays the leader, and has to take up its duties again.
 #[test]
 fn a_sidelined_leader_comes_back_with_the_skipped_entries_but_without_its_tokens() {
@@ -250,6 +322,17 @@ fn a_sidelined_leader_comes_back_with_the_skipped_entries_but_without_its_tokens
         ..InternalRaftRequest::default()
     });
     driver.propose(grant(1, 5));
+    driver.propose(InternalRaftRequest {
+        downgrade_info_set: Some(DowngradeInfoSetRequest {
+            enabled: true,
+            ver: "3.6.0".into(),
+        }),
+        ..Default::default()
+    });
+    driver.propose(InternalRaftRequest {
+        cluster_version_set: Some(ClusterVersionSetRequest { ver: "3.6.0".into() }),
+        ..Default::default()
+    });
     driver.advance(SECOND);
     assert!(driver.member.shared.is_sidelined());
     let shared = driver.member.shared.clone();
@@ -257,6 +340,12 @@ fn a_sidelined_leader_comes_back_with_the_skipped_entries_but_without_its_tokens
     driver.queues.to_apply(copy);
     driver.advance(SECOND);
     assert!(!shared.is_sidelined());
+    assert!(
+        driver
+            .log_texts()
+            .concat()
+            .contains("the cluster version went down")
+    );
     assert_eq!(shared.tokens.use_token("token", driver.now), None);
     assert_eq!(driver.member.leases().iter().count(), 1);
     assert!(driver.advance_until(|driver| driver.member.leases().iter().count() == 0));

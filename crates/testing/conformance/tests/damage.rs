@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, Read};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use conformance::checking_client::CheckingClient;
@@ -516,21 +516,28 @@ fn peer_urls_that_the_others_once_had_do_not_keep_them_from_being_sources() {
     assert_serves_the_value(&cluster, 2);
 }
 
-#[test]
-fn a_repair_ignores_changes_to_the_configuration_file() {
-    let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-config", 1, false);
-    cluster.stop(0, Stop::Term);
+/// Starts m0 with a configuration file that has these lines too, and returns its path and its content.
+fn start_from_file(cluster: &mut Cluster, lines: &str) -> (PathBuf, String) {
     let member = &cluster.members[0];
-    let (path, client, peer) = (member.dir.join("etcd.yml"), member.client_port(), member.peer());
+    let (path, client) = (member.dir.join("etcd.yml"), member.endpoint());
     let settings = format!(
-        "name: m0\ndata-dir: {}\nlisten-peer-urls: {peer}\ndata-check-interval: 1s\n\
-         listen-client-urls: http://127.0.0.1:{client}\nadvertise-client-urls: http://127.0.0.1:{client}\n",
+        "name: m0\ndata-dir: {}\ndata-check-interval: 1s\n{lines}\n\
+         listen-client-urls: {client}\nadvertise-client-urls: {client}\n",
         member.data().display()
     );
     fs::write(&path, &settings).expect("written");
     cluster.spawn(0, &[&format!("--config-file={}", path.display())]);
     cluster.wait(0);
+    (path, settings)
+}
+
+#[test]
+fn a_repair_ignores_changes_to_the_configuration_file() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-config", 1, false);
+    cluster.stop(0, Stop::Term);
+    let peer = format!("listen-peer-urls: {}", cluster.members[0].peer());
+    let (path, _) = start_from_file(&mut cluster, &peer);
     fs::write(&path, "[unfinished").expect("written");
     damage(&cluster, 0);
     wait_for_log(&mut cluster, 0, "repaired the data file");
@@ -550,6 +557,40 @@ fn a_member_of_three_votes_before_it_spends_time_on_its_backups() {
     let (before, _) = log.split_once("repaired the data file").expect("that line");
     assert!(before.contains("it still votes"));
     cluster.spawn(1, &[]);
+    assert_serves_the_value(&cluster, 0);
+}
+
+#[test]
+fn a_member_whose_data_file_is_cut_short_is_repaired_by_its_next_start() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-cut", 3, true);
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &[OFTEN]);
+    cluster.wait(0);
+    cut_data_file(&cluster, 0);
+    cluster.put(1, "meanwhile");
+    assert!(!cluster.server(0).wait().success());
+    cluster.spawn(0, &[]);
+    assert_serves_the_value(&cluster, 0);
+    cluster.agree(&cluster.all());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL: run `cargo xtask interop`"]
+fn the_member_of_a_journal_restarts_for_its_repair_unless_its_settings_have_changed() {
+    let database = conformance::journal::Database::start(0);
+    database.ok("journal create");
+    let mut cluster = Cluster::start(&database.harness, "damage-journal", &[Program::Mainstay("")], &[]);
+    cluster.ctl_until_success(0, &["put", "key", &format!("{VALUE:<4000}")]);
+    cluster.stop(0, Stop::Term);
+    let journal = format!("journal: {}\njournal-durability: server", database.postgres.url());
+    let (path, settings) = start_from_file(&mut cluster, &journal);
+    fs::write(&path, "[unfinished").expect("written");
+    damage(&cluster, 0);
+    wait_for_log(&mut cluster, 0, "a restart would repair it");
+    assert_has_not_restarted(&mut cluster, 0);
+    fs::write(&path, settings).expect("written");
+    wait_for_log(&mut cluster, 0, "stopping to repair");
     assert_serves_the_value(&cluster, 0);
 }
 
@@ -694,10 +735,17 @@ fn two_damaged_members_bring_the_third_up_to_date_from_their_backups() {
     let mut cluster = start(&harness, "damage-two", 3, true);
     let target = start_backups(&mut cluster, &[]);
     leave_straggler_behind(&mut cluster, &[&target, "--backup-log-interval=1s", OFTEN]);
-    for at in 0..2 {
-        damage(&cluster, at);
-    }
+    // Without the target, neither can be repaired before both know of their damage.
+    let [here, away] = ["target", "away"].map(|name| cluster.members[0].dir.join(name));
+    fs::rename(&here, &away).expect("moved");
+    let first = cluster.servers[0].as_ref().expect("a server");
+    first.while_paused(|| {
+        assert!(overwrite_copies(&cluster.members[0].db(), VALUE.as_bytes()) > 0);
+        damage(&cluster, 1);
+    });
+    (0..2).for_each(|at| wait_for_log(&mut cluster, at, "the repair of the data file has to wait"));
     cluster.spawn(2, &[]);
+    fs::rename(&away, &here).expect("moved");
     assert_serves_the_value(&cluster, 2);
     assert!(cluster.ctl(2, &["get", "next14"]).contains("next14"));
     (0..2).for_each(|at| wait_for_log(&mut cluster, at, "repaired the data file"));

@@ -829,9 +829,12 @@ fn a_sidelined_voter_of_two_is_repaired_without_a_restart() {
 fn a_sidelined_member_whose_wal_is_damaged_too_repairs_both() {
     let harness = Harness::find();
     let mut cluster = start_beyond_repair(&harness, "damage-sidelined-wal", 0);
-    cluster.stop(0, Stop::Term);
-    cluster.spawn(0, &["--auto-repair-limit=1"]);
-    cluster.wait(0);
+    // The others store the last write at once, so their files end with an entry that m0 has in its damaged segment.
+    for at in 0..3 {
+        cluster.stop(at, Stop::Term);
+        cluster.spawn(at, &["--auto-repair-limit=1", "--backend-batch-interval=1ms"]);
+        cluster.wait(at);
+    }
     damage_wal(&cluster, 0);
     damage(&cluster, 0);
     cluster.try_ctl(1, &["txn"], COLD_TXN);

@@ -94,7 +94,7 @@ pub(super) enum Waiting {
     SendSnapshot(Box<raft::Message>),
     /// A snapshot for the journal.
     JournalSnapshot,
-    /// The operator of a halted journal, who may read the data file.
+    /// The repair of another member, or the operator of a halted journal. Either may copy the data file.
     Rescue,
     /// A graceful shutdown, which waits for the final commit.
     Stop,

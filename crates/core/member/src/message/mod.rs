@@ -218,6 +218,8 @@ pub enum ToApply {
     WantSnapshot(LogIndex),
     /// Compare this member's data with the others now, because another member wants to copy it.
     Compare,
+    /// Commit even if no row has changed, so that a copy of the data file ends with the newest entry.
+    Commit,
     /// A follower needs a snapshot instead of entries. The apply stage adds the snapshot's content to this message and
     /// sends it.
     SendSnapshot(Box<raft::Message>),

@@ -549,6 +549,8 @@ fn a_member_of_three_votes_before_it_spends_time_on_its_backups() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-vote-first", 3, true);
     let target = start_backups(&mut cluster, &[]);
+    // The backup may end with a new leader's empty entry, and then only counts once the log archive continues it.
+    wait_for_archive(&cluster, &target, "late");
     (0..3).for_each(|at| cluster.stop(at, Stop::Kill));
     damage(&cluster, 0);
     cluster.spawn(0, &[&target]);

@@ -126,12 +126,26 @@ pub fn stopped_backups(world: &mut World) -> Result<BTreeSet<Excuse>, String> {
 /// Restores the target's newest state on the machine `at`, and looks in it for the write `wanted`, or for a later one that
 /// took the same way.
 fn can_be_restored(world: &World, at: usize, wanted: &Ack) -> bool {
-    let restore = format!(
-        "mkdir restored && mainstay backup snapshot restored/db --at=latest --backup-target=file://{} --cluster-id={:x}",
-        target().display(),
-        wanted.cluster_id
-    );
-    let (is_restored, _) = world.run(at, &restore);
+    let restore = |moment: &str| {
+        let source = format!(
+            "--backup-target=file://{} --cluster-id={:x}",
+            target().display(),
+            wanted.cluster_id
+        );
+        world.run(
+            at,
+            &format!("mkdir -p restored && mainstay backup snapshot restored/db {moment} {source}"),
+        )
+    };
+    let (mut is_restored, output) = restore("--at=latest");
+    // The original cluster goes on if the forced member disappears, and a restore then has to choose between the two.
+    if !is_restored
+        && world.has_forked
+        && let Some((before, _)) = output.split_once(" the later history")
+        && let Some((_, moment)) = before.rsplit_once(' ')
+    {
+        (is_restored, _) = restore(moment);
+    }
     let dir = world.machines[at].member.dir.join("home/restored");
     let key = format!("latest/{}", wanted.machine);
     let is_found = is_restored && number_in(&dir.join("db"), &key) >= Some(wanted.number);

@@ -229,7 +229,9 @@ fn act(world: &mut World, verb: &str, at: usize) {
         "force" => {
             machine.is_forced = true;
             // As in etcd, the forced member tells the others that they have been removed.
-            world.is_replaced |= !world.is_auto(at) && !world.machines[at].is_outsider();
+            if !world.is_auto(at) && !world.machines[at].is_outsider() {
+                (world.is_replaced, world.has_forked) = (true, true);
+            }
             world.wait(2);
         }
         "mistype-list" => machine.list.last_mut().expect("a host").push_str("-typo"),

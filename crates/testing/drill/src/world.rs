@@ -40,6 +40,8 @@ pub struct World {
     pub replacements: Replacements,
     /// Whether the operator has replaced the cluster, and not all voters have joined the new one yet.
     pub is_replaced: bool,
+    /// Whether the operator has ever replaced the cluster by forcing a member, which gives its backups a second history.
+    pub has_forked: bool,
     /// Whether a majority of the voters has never been in doubt at once.
     pub is_original: bool,
     /// Whether no member has ever been in doubt, and the operator has imported no other data into the journal.
@@ -101,6 +103,7 @@ impl World {
             empty_starts: Vec::new(),
             replacements: Replacements::default(),
             is_replaced: false,
+            has_forked: false,
             is_original: true,
             is_untouched: true,
             is_target_unwritable: false,

@@ -243,14 +243,15 @@ fn a_client_that_pings_too_often_is_disconnected() {
 #[test]
 fn responses_to_canceled_calls_do_not_end_the_connection() {
     run(async {
-        let mut member = FakeMember::start(5000).await;
+        let mut member = FakeMember::start(20_000).await;
         let client = client::Client::connect(&member.config(), None).await.unwrap();
         let mut kept = client.stream(Method::Watch.path(), &[]).await.unwrap();
         let mut kept_call = member.call(Method::Watch).await;
         let message = api::etcdserverpb::WatchResponse::default();
-        for _ in 0..30 {
+        // h2 remembers up to 8,192 canceled calls, and by default tolerates 1,024 responses to those that it has forgotten.
+        for _ in 0..2 {
             let (mut streams, mut calls) = (Vec::new(), Vec::new());
-            for _ in 0..200 {
+            for _ in 0..10_000 {
                 streams.push(client.stream(Method::Watch.path(), &[]).await.unwrap());
                 calls.push(member.call(Method::Watch).await);
             }

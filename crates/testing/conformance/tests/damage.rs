@@ -549,7 +549,7 @@ fn a_member_of_three_votes_before_it_spends_time_on_its_backups() {
     let harness = Harness::find();
     let mut cluster = start(&harness, "damage-vote-first", 3, true);
     let target = start_backups(&mut cluster, &[]);
-    // The backup may end with a new leader's empty entry, and then only counts once the log archive continues it.
+    // A repair can't use a backup that ends with a new leader's empty entry, unless the log archive has later entries.
     wait_for_archive(&cluster, &target, "late");
     (0..3).for_each(|at| cluster.stop(at, Stop::Kill));
     damage(&cluster, 0);
@@ -831,7 +831,8 @@ fn a_sidelined_voter_of_two_is_repaired_without_a_restart() {
 fn a_sidelined_member_whose_wal_is_damaged_too_repairs_both() {
     let harness = Harness::find();
     let mut cluster = start_beyond_repair(&harness, "damage-sidelined-wal", 0);
-    // The others store the last write at once, so their files end with an entry that m0 has in its damaged segment.
+    // With this interval, the others commit the transaction before any later entry arrives. Their data files then end
+    // with an entry that m0 can't read, because it lies in its damaged WAL segment.
     for at in 0..3 {
         cluster.stop(at, Stop::Term);
         cluster.spawn(at, &["--auto-repair-limit=1", "--backend-batch-interval=1ms"]);

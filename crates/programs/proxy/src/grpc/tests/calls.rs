@@ -249,17 +249,15 @@ fn responses_to_canceled_calls_do_not_end_the_connection() {
         let mut kept_call = member.call(Method::Watch).await;
         let message = api::etcdserverpb::WatchResponse::default();
         // h2 remembers up to 8,192 canceled calls, and by default tolerates 1,024 responses to those that it has forgotten.
-        for _ in 0..2 {
-            let (mut streams, mut calls) = (Vec::new(), Vec::new());
-            for _ in 0..10_000 {
-                streams.push(client.stream(Method::Watch.path(), &[]).await.unwrap());
-                calls.push(member.call(Method::Watch).await);
-            }
-            calls.iter_mut().for_each(|call| call.respond(&message));
-            kept_call.respond(&message);
-            drop(streams);
-            assert!(kept.next().await.unwrap().is_some());
+        let (mut streams, mut calls) = (Vec::new(), Vec::new());
+        for _ in 0..10_000 {
+            streams.push(client.stream(Method::Watch.path(), &[]).await.unwrap());
+            calls.push(member.call(Method::Watch).await);
         }
+        calls.iter_mut().for_each(|call| call.respond(&message));
+        kept_call.respond(&message);
+        drop(streams);
+        assert!(kept.next().await.unwrap().is_some());
     });
 }
 

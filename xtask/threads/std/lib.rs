@@ -49,6 +49,10 @@ pub mod thread {
             Builder(self.0.name(name))
         }
 
+        pub fn stack_size(self, bytes: usize) -> Builder {
+            Builder(self.0.stack_size(bytes))
+        }
+
         pub fn spawn(self, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
             self.0.spawn(work)
         }

@@ -111,7 +111,9 @@ def build_images(work, binary, prometheus_image):
         """Unlike the programs in the real images, the ones that we test may be linked dynamically."""
         libraries = subprocess.run(["ldd", program], text=True, capture_output=True).stdout
         for library in re.findall(r"(/\S+) \(0x", libraries):
-            run("install", "-D", library, f"{root}{library}")
+            # The image has no ld.so.cache, so the loader only searches its default directories.
+            place = library if "/ld-linux" in library else f"/usr/lib/{Path(library).name}"
+            run("install", "-D", library, f"{root}{place}")
 
     (work / "mainstay").symlink_to(binary)
     script = 'touch "$0"/{LICENSE,THIRD-PARTY}; . packaging/common.sh; . packaging/build.sh; pack_image test "$0"'

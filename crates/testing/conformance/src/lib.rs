@@ -73,6 +73,18 @@ impl Harness {
         }
     }
 
+    /// Returns a harness whose servers call the functions in this C `source` instead of those of the C library. It is
+    /// compiled in `dir`, which must outlast them.
+    pub fn preloading(&self, source: &str, dir: &Path) -> Harness {
+        let [path, library] = ["preload.c", "preload.so"].map(|name| dir.join(name).display().to_string());
+        fs::write(&path, source).expect("written");
+        let (is_built, output) = run(Path::new("cc"), &["-shared", "-fPIC", "-o", &library, &path]);
+        assert!(is_built, "{output}");
+        let mut harness = self.clone();
+        harness.env.push(("LD_PRELOAD", library));
+        harness
+    }
+
     /// Whether servers get flags for their peers. They don't if they run on a journal.
     fn has_peers(&self) -> bool {
         self.env.iter().all(|(name, _)| *name != "ETCD_JOURNAL")

@@ -1,10 +1,8 @@
 //! Tests the console's Overview and Cluster pages and its event list against unhealthy clusters.
 
-use std::path::Path;
-
 use conformance::cluster::Cluster;
 use conformance::console::Console;
-use conformance::{Harness, Member, Program, Stop, eventually, run};
+use conformance::{Harness, Member, Program, Stop, eventually};
 use serde_json::{Value, json};
 
 use crate::console_access::{OURS, add_users, console, ctl};
@@ -200,14 +198,7 @@ const SLOW_DISK: &str = "#include <sys/syscall.h>\n#include <unistd.h>\n\
 #[test]
 fn the_slow_disk_of_another_member_is_blamed() {
     let (harness, scratch) = (Harness::find(), Member::new("console-library"));
-    let [source, library] = ["slow.c", "slow.so"].map(|name| scratch.dir.join(name).display().to_string());
-    std::fs::write(&source, SLOW_DISK).expect("written");
-    let (done, output) = run(Path::new("cc"), &["-shared", "-fPIC", "-o", &library, &source]);
-    assert!(done, "{output}");
-    let slow = Harness {
-        env: vec![("LD_PRELOAD", library)],
-        ..harness.clone()
-    };
+    let slow = harness.preloading(SLOW_DISK, &scratch.dir);
     let mut cluster = Cluster::new(&harness, "console-disk", &[OURS; 3], &[]);
     // Turn off fsync on the other members, so that their disks aren't also reported as slow on a slow test machine.
     (0..2).for_each(|at| cluster.spawn(at, &["--unsafe-no-fsync"]));

@@ -544,6 +544,49 @@ fn a_repair_ignores_changes_to_the_configuration_file() {
     assert_serves_the_value(&cluster, 0);
 }
 
+/// Damages m0 of three, in which `linkat` fails with the C expression `errno` unless that is 0. Returns the log line of
+/// its repair, and the number of damaged files that it has kept.
+fn repair_with_failing_links(name: &str, errno: &str) -> (String, usize) {
+    let (harness, scratch) = (Harness::find(), Member::new("damage-library"));
+    let source = format!(
+        r#"#include <errno.h>
+        #include <stdio.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        int linkat(int old_dir, const char *old, int new_dir, const char *new, int flags) {{
+            char replay[4096];
+            snprintf(replay, sizeof replay, "%s.tmp.replay", old);
+            int is_from_wal = access(replay, F_OK) == 0;
+            errno = {errno};
+            return errno ? -1 : syscall(SYS_linkat, old_dir, old, new_dir, new, flags);
+        }}"#
+    );
+    let failing = harness.preloading(&source, &scratch.dir);
+    let mut cluster = start(&harness, name, 3, false);
+    cluster.stop(0, Stop::Term);
+    cluster.harness = &failing;
+    cluster.spawn(0, &[OFTEN]);
+    cluster.wait(0);
+    damage(&cluster, 0);
+    let line = log_line(&mut cluster, 0, "repaired the data file");
+    assert_serves_the_value(&cluster, 0);
+    cluster.restart(0, Stop::Kill);
+    cluster.agree(&cluster.all());
+    (line, kept_files(&cluster, 0))
+}
+
+#[test]
+fn a_repair_deletes_the_damaged_file_on_a_file_system_without_hard_links() {
+    let (line, kept) = repair_with_failing_links("damage-no-links", "EPERM");
+    assert!(line.contains("deleted") && kept == 0, "{line}");
+}
+
+#[test]
+fn a_repair_that_fails_to_install_its_replay_keeps_the_file_and_asks_another_member() {
+    let (line, kept) = repair_with_failing_links("damage-lost-copy", "is_from_wal ? EIO : 0");
+    assert!(line.contains("the member m") && kept == 1, "{line}");
+}
+
 #[test]
 fn a_member_of_three_votes_before_it_spends_time_on_its_backups() {
     let harness = Harness::find();

@@ -24,6 +24,9 @@ const FOLLOW_UPS: [&str; 2] = ["learner-ready", "peer-url"];
 /// How a piece of advice begins if the steps before it have said to stop all members.
 const STOP_ALL: &str = "stop all members; ";
 
+/// What `doctor` puts after a list of members that have to be stopped before a command is run on each of them.
+const ONCE_STOPPED: &str = ", once stopped";
+
 /// How the command ends that saves a stopped replica's data, after which a voter has to recover from that file.
 const SAVE_REPLICA: &str = "--save=replica.db";
 
@@ -166,6 +169,8 @@ impl Operator<'_> {
                 let is_lost = || subject.is_some_and(|at| !self.world.machines[at].has_data());
                 if words.contains("on every machine, starting with") {
                     first = STOP_ALL;
+                } else if let Some((listed, _)) = words.split_once(ONCE_STOPPED) {
+                    advice.push((place, format!("{listed}{ONCE_STOPPED} {command}")));
                 } else if finding["check"] == "data-differs" && words.contains("runbooks/corruption.md") {
                     advice.extend(self.replace_minority());
                 } else if command.starts_with("systemctl status") {
@@ -211,6 +216,14 @@ impl Operator<'_> {
             self.members.iter().for_each(|at| self.world.machines[*at].kill());
             self.take((at, line.to_owned()), depth);
             return self.members.iter().for_each(|at| self.world.start(*at));
+        }
+        if let Some((listed, line)) = line.split_once(ONCE_STOPPED) {
+            let listed = Vec::from_iter(listed.split(' ').filter_map(|word| self.world.named(word)));
+            listed.iter().for_each(|at| self.world.machines[*at].kill());
+            for at in listed {
+                self.take((at, line.trim_start().to_owned()), depth);
+            }
+            return;
         }
         let output = match operator::is_offline(&line) {
             true => self.recover(at, &line),

@@ -143,7 +143,9 @@ pub fn note_replacements(world: &mut World) {
     let seen = std::mem::replace(&mut world.replacements.acks_seen, acks.len());
     for ack in acks.into_iter().skip(seen) {
         let at = world.find(&ack.machine).expect("a machine");
-        let (machine, left_word) = (&world.machines[at], world.can_write_to_target(at));
+        let machine = &world.machines[at];
+        // A machine that runs etcd has no backup target in its settings, so `recover` doesn't know of one either.
+        let left_word = world.can_write_to_target(at) && !world.is_etcd(at);
         let is_ours = (machine.is_recovered || !machine.has_foreign_data) && !machine.is_outsider();
         let replacements = &mut world.replacements;
         let is_new = replacements.cluster_ids.insert(ack.cluster_id);

@@ -112,10 +112,18 @@ impl Observer {
                     .filter(|it| span.contains(&it.sent) && it.revision.is_none()),
             );
             let pause = longest_pause(acked.iter().map(|it| it.sent..it.ended), &span);
+            let late = Vec::from_iter(failed.iter().filter(is_late));
+            for Request { id, sent, ended, .. } in &late {
+                let address = &self.addresses[id % self.addresses.len()];
+                let (sent, ended) = (*sent - span.start, *ended - span.start);
+                eprintln!(
+                    "request {id} through {address} took effect late. It lasted from {sent:.1?} to {ended:.1?} of its round"
+                );
+            }
             [
                 failed.len() as u64,
                 pause.as_millis() as u64,
-                failed.iter().filter(is_late).count() as u64,
+                late.len() as u64,
                 oldest.unwrap_or_default(),
             ]
         };

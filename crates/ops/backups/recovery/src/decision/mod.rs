@@ -66,7 +66,7 @@ pub struct Situation {
 pub enum Purpose {
     /// It leaves the old cluster alone, as in a restore drill.
     Copy,
-    /// It takes over, so the old cluster must refuse writes if it comes back.
+    /// It takes over, and the old cluster refuses writes if it learns of that.
     Replacement,
 }
 

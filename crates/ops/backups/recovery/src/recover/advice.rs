@@ -130,7 +130,7 @@ impl Recovery<'_> {
                  --force-new-cluster, add --no-backup to keep the data of this member. Otherwise, \
                  --at=latest uses the backup"
                 .to_owned(),
-            Refusal::NoPurpose => "add --as=replacement to make the old cluster refuse writes if it comes back, or --as=copy to \
+            Refusal::NoPurpose => "add --as=replacement to take over from the old cluster, or --as=copy to \
                  leave it alone, as in a restore drill"
                 .to_owned(),
             Refusal::UnknownCluster => "give the ID of the cluster to replace as --cluster-id, which 'mainstay backup list' shows. If \

@@ -126,7 +126,7 @@ impl Dialog<'_> {
                 "That is the plan for --as=replacement. With --as=copy, the old cluster is left alone.",
             );
         } else if seen.purpose.is_none() {
-            self.show("If the old cluster is to go on serving, stop here and add --as=copy. A replacement makes it refuse writes.");
+            self.show("If the old cluster is to go on serving, stop here and add --as=copy. Otherwise, it may begin to refuse writes.");
         }
         let gone = Vec::from_iter(&plan.others | &plan.successors).join(",");
         self.show(format!(
@@ -159,7 +159,10 @@ impl Dialog<'_> {
     pub(super) fn ask_purpose(&self) -> Result<Option<Purpose>, Failure> {
         let mut answer = String::new();
         if stdin().is_terminal() {
-            self.show("A replacement makes the old cluster refuse writes if it comes back. A copy leaves it alone, as in a drill.");
+            self.show(
+                "A replacement takes over from the old cluster, which refuses writes if it learns of that.",
+            );
+            self.show("A copy leaves the old cluster alone, as in a restore drill.");
             self.show("Type 'replacement' or 'copy':");
             stdin().read_line(&mut answer)?;
         }

@@ -71,8 +71,8 @@ pub(crate) const RECOVER: Command = command(
     ),
     text_flag(
         "as",
-        "'replacement' makes the old cluster refuse writes, and 'copy' leaves it alone. Without this flag, \
-         you are asked if there is a backup target or the machine is new",
+        "'replacement' takes over from the old cluster, which refuses writes if it learns of that. 'copy' leaves it \
+         alone. Without this flag, you are asked if there is a backup target or the machine is new",
     ),
     moment::AT,
     moment::REVISION,

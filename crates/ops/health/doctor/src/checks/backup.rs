@@ -44,8 +44,7 @@ fn lost_data(cluster: &Cluster, member: &Member, earlier: &EarlierData) -> Optio
         false => (Severity::Warning, "has gone back to older data"),
     };
     let mut text = format!(
-        "The cluster {event}. It is at revision {revision}, but its backups had already reached revision {} \
-         before that.",
+        "The cluster {event}, and is now at revision {revision}. Before that, its backups had reached revision {}.",
         earlier.revision
     );
     match earlier.other_cluster {

@@ -94,8 +94,8 @@ pub(super) enum Waiting {
     SendSnapshot(Box<raft::Message>),
     /// A snapshot for the journal.
     JournalSnapshot,
-    /// The repair of another member, or the operator of a halted journal. Either may copy the data file.
-    Rescue,
+    /// Somebody who may want to copy the data file: a member that is repairing itself, or the operator of a halted journal.
+    Copy,
     /// A graceful shutdown, which waits for the final commit.
     Stop,
 }

@@ -164,7 +164,7 @@ impl ApplyStage {
                 }),
                 Waiting::JournalSnapshot => self.pin_for_journal(false, router),
                 Waiting::Compacted(revision) => self.replica.compaction.committed(revision),
-                Waiting::Rescue | Waiting::Stop => {}
+                Waiting::Copy | Waiting::Stop => {}
             }
         }
         if ended.can_stop {
@@ -207,7 +207,7 @@ impl ApplyStage {
                 Waiting::Defragment => self.start_defragment(router),
                 Waiting::SendSnapshot(message) => self.send_filled_snapshot(*message, router),
                 Waiting::JournalSnapshot => self.pin_for_journal(true, router),
-                Waiting::Rescue | Waiting::Stop => {}
+                Waiting::Copy | Waiting::Stop => {}
             }
         }
         if can_stop {

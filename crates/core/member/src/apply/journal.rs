@@ -96,7 +96,7 @@ impl ApplyStage {
                     .restart_timers(self.now, self.config.election_timeout());
             }
             Event::Pin => self.commits.wait(Waiting::JournalSnapshot),
-            Event::Halted => self.commits.wait(Waiting::Rescue),
+            Event::Halted => self.commits.wait(Waiting::Copy),
         }
     }
 

@@ -393,7 +393,7 @@ impl ApplyStage {
             ToApply::Dropped { id } => self.proposal_done(id, Err(error::TIMEOUT), router),
             ToApply::SnapshotSaved { index, saved } => self.snapshot_saved(index, saved, router),
             ToApply::Compare => self.comparison.hurry(self.now),
-            ToApply::Commit => self.commits.wait(Waiting::Rescue),
+            ToApply::Commit => self.commits.wait(Waiting::Copy),
             ToApply::WantSnapshot(index) => self.want_snapshot_at(index, router),
             ToApply::Journal(JournalEvent(event)) => self.take_journal_event(event, router),
             ToApply::Stop => self.stop(),

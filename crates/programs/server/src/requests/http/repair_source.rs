@@ -83,20 +83,21 @@ fn answer_in_turn(common: &Common, request: &Request) -> Result<Answer, Obstacle
     };
     let until = Instant::now() + PATIENCE;
     let is_damaged = common.views.load().db.damage().is_some();
-    let wanted = request.index.unwrap_or(LogIndex::ZERO);
-    let mut is_committing = false;
+    let mut has_asked_for_commit = false;
     loop {
         let is_compared = !is_damaged && comparison.poll(common);
-        let stored = mvcc::schema::consistent_index(&common.views.load().db);
-        let has_caught_up = stored.is_ok_and(|(index, _)| wanted <= index);
-        if is_damaged || (is_compared && has_caught_up) || Instant::now() >= until {
+        let missing = request.index.filter(|wanted| {
+            let stored = mvcc::schema::consistent_index(&common.views.load().db);
+            !stored.is_ok_and(|(index, _)| *wanted <= index)
+        });
+        if is_damaged || (is_compared && missing.is_none()) || Instant::now() >= until {
             return answer(common, request, is_compared);
         }
-        // Our file only records entries without changes once a write follows. But the other member may be unable to read its
-        // older entries, and then needs a witness and a copy that are as new as its log.
-        if !has_caught_up && !is_committing && wanted <= common.shared.applied() {
+        // An entry that changes no row doesn't advance our file's index until the next commit. But the other member may be unable
+        // to read its older entries, and then needs a witness and a copy that are as new as its log.
+        if !has_asked_for_commit && missing.is_some_and(|wanted| wanted <= common.shared.applied()) {
             member::Router::to_apply(&*common.driver, member::ToApply::Commit);
-            is_committing = true;
+            has_asked_for_commit = true;
         }
         std::thread::sleep(POLL_EVERY);
     }

@@ -2,7 +2,8 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
-use std::net::TcpListener;
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -281,7 +282,9 @@ fn free_port() -> io::Result<u16> {
     for _ in 0..COUNT {
         let tried = TRIED.fetch_add(1, Ordering::Relaxed);
         let port = (FIRST + (start + tried) % COUNT) as u16;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
+            // Closing isn't enough, because a child that another thread is spawning shares the socket until its `exec`.
+            TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both)?;
             return Ok(port);
         }
     }

@@ -43,7 +43,7 @@ impl Side {
 
     /// Whether the writer can read the target, or hear through its leader from a member that can.
     fn sees_target(&self, world: &World) -> bool {
-        let reads = |at: &usize| world.machines[*at].has_target && !world.is_etcd(*at);
+        let reads = |at: &usize| world.uses_target(*at);
         reads(&self.writer) || self.members.iter().any(reads) && !self.may_be_led_by_etcd(world)
     }
 
@@ -144,8 +144,8 @@ pub fn note_replacements(world: &mut World) {
     for ack in acks.into_iter().skip(seen) {
         let at = world.find(&ack.machine).expect("a machine");
         let machine = &world.machines[at];
-        // A machine that runs etcd has no backup target in its settings, so `recover` doesn't know of one either.
-        let left_word = world.can_write_to_target(at) && !world.is_etcd(at);
+        // `recover` takes the target from the machine's settings, so it can't record a replacement where those have none.
+        let left_word = world.uses_target(at) && world.can_write_to_target(at);
         let is_ours = (machine.is_recovered || !machine.has_foreign_data) && !machine.is_outsider();
         let replacements = &mut world.replacements;
         let is_new = replacements.cluster_ids.insert(ack.cluster_id);

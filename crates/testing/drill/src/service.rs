@@ -138,7 +138,7 @@ fn can_be_restored(world: &World, at: usize, wanted: &Ack) -> bool {
         )
     };
     let (mut is_restored, output) = restore("--at=latest");
-    // The original cluster goes on if the forced member disappears, and a restore then has to choose between the two.
+    // The original cluster goes on if the forced member disappears, and a restore then has to choose one of two histories.
     if !is_restored
         && world.has_forked
         && let Some((before, _)) = output.split_once(" the later history")

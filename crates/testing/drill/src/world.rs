@@ -213,6 +213,11 @@ impl World {
         self.machines[at].has_target && !self.is_target_unwritable
     }
 
+    /// Whether a machine's settings name the backup target. They can't where etcd runs, since it has no such flag.
+    pub fn uses_target(&self, at: usize) -> bool {
+        self.machines[at].has_target && !self.is_etcd(at)
+    }
+
     /// The machine that a member's name leads to.
     pub fn named(&self, name: &str) -> Option<usize> {
         self.names.get(name).copied()

@@ -73,8 +73,8 @@ impl Harness {
         }
     }
 
-    /// Returns a harness whose servers call the functions in this C `source` instead of those of the C library. It is
-    /// compiled in `dir`, which must outlast them.
+    /// Returns a harness whose servers call the functions in this C `source` instead of those of the C library. The
+    /// compiled code is kept in `dir`, so don't remove that directory while the servers are running.
     pub fn preloading(&self, source: &str, dir: &Path) -> Harness {
         let [path, library] = ["preload.c", "preload.so"].map(|name| dir.join(name).display().to_string());
         fs::write(&path, source).expect("written");

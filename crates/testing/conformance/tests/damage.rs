@@ -544,8 +544,8 @@ fn a_repair_ignores_changes_to_the_configuration_file() {
     assert_serves_the_value(&cluster, 0);
 }
 
-/// Damages m0 of three, in which `linkat` fails with the C expression `errno` unless that is 0. Returns the log line of
-/// its repair, and the number of damaged files that it has kept.
+/// Damages m0 in a cluster of three, and returns the log line of its repair and the number of damaged files that it has kept.
+/// `errno` is a C expression that gives the error of each call to `linkat`, or 0 to let the call through.
 fn repair_with_failing_links(name: &str, errno: &str) -> (String, usize) {
     let (harness, scratch) = (Harness::find(), Member::new("damage-library"));
     let source = format!(
@@ -846,6 +846,34 @@ fn a_running_member_turns_to_its_backups_if_the_others_are_damaged_too() {
     damage(&cluster, 0);
     assert!(log_line(&mut cluster, 0, "repaired the data file").contains("the backups"));
     assert_serves_the_value(&cluster, 0);
+}
+
+#[test]
+fn a_running_member_tries_the_others_again_before_it_turns_to_its_backups() {
+    // The first copy from each of the other two members can't be stored.
+    const FAILING_TRANSFERS: &str = r#"#include <errno.h>
+        #include <string.h>
+        #include <sys/syscall.h>
+        long syscall(long, ...);
+        int open64(const char *path, int flags, int mode) {
+            static _Atomic int transfers;
+            errno = strstr(path, "/snap/tmp") && transfers++ < 2 ? EIO : 0;
+            return errno ? -1 : syscall(SYS_openat, -100 /* AT_FDCWD */, path, flags, mode);
+        }"#;
+    let (harness, scratch) = (Harness::find(), Member::new("damage-library"));
+    let failing = harness.preloading(FAILING_TRANSFERS, &scratch.dir);
+    let mut cluster = start(&harness, "damage-members-first", 3, true);
+    cluster.harness = &failing;
+    let target = start_backups(&mut cluster, &[OFTEN]);
+    wait_for_archive(&cluster, &target, "late");
+    damage(&cluster, 0);
+    let line = log_line(&mut cluster, 0, "repaired the data file");
+    assert!(line.contains("the member m"), "{line}");
+    let log = cluster.server(0).log();
+    assert_eq!(
+        log.matches("failed to save incoming database snapshot").count(),
+        2
+    );
 }
 
 #[test]
@@ -1342,25 +1370,33 @@ fn a_history_is_linearizable_while_one_member_after_another_is_damaged() {
 }
 
 #[test]
-fn a_repair_does_not_force_a_new_cluster_again() {
-    let harness = Harness::find();
-    let mut cluster = start(&harness, "damage-forced", 1, false);
-    cluster.stop(0, Stop::Term);
-    cluster.spawn(0, &[OFTEN, "--force-new-cluster"]);
-    cluster.ctl_until_success(
-        0,
-        &[
-            "member",
-            "add",
-            "new",
-            "--learner",
-            "--peer-urls=http://127.0.0.1:1",
-        ],
+fn a_restart_for_a_repair_does_not_force_a_new_cluster_again() {
+    let (harness, scratch) = (Harness::find(), Member::new("damage-library"));
+    // A damaged Raft member only restarts after a fatal error, so one sync fails whenever this file appears.
+    let trigger = scratch.dir.join("fail");
+    let source = format!(
+        r#"#include <errno.h>
+        #include <sys/syscall.h>
+        #include <unistd.h>
+        int fdatasync(int file) {{
+            errno = unlink({trigger:?}) == 0 ? EIO : 0;
+            return errno ? -1 : syscall(SYS_fdatasync, file);
+        }}"#
     );
+    let failing = harness.preloading(&source, &scratch.dir);
+    let mut cluster = start(&harness, "damage-forced", 1, true);
+    cluster.stop(0, Stop::Term);
+    cluster.harness = &failing;
+    cluster.spawn(0, &[OFTEN, "--force-new-cluster"]);
+    let add = "member add new --learner --peer-urls=http://127.0.0.1:1";
+    cluster.ctl_until_success(0, &Vec::from_iter(add.split(' ')));
     damage(&cluster, 0);
-    wait_for_log(&mut cluster, 0, "repaired the data file");
-    assert_serves_the_value(&cluster, 0);
-    assert_eq!(cluster.ctl(0, &["member", "list"]).lines().count(), 2);
+    wait_for_metric(&cluster, 0, "mainstay_data_file_damaged 1");
+    fs::write(&trigger, "").expect("written");
+    cluster.try_ctl(0, &["put", "fatal", "value"], "");
+    wait_for_log(&mut cluster, 0, "stopping to repair it");
+    let members = cluster.ctl_until_success(0, &["member", "list"]);
+    assert!(members.contains("unstarted"), "{members}");
 }
 
 #[test]

@@ -258,11 +258,14 @@ fn responses_to_canceled_calls_do_not_end_the_connection() {
         kept_call.respond(&message);
         drop(streams);
         assert!(kept.next().await.unwrap().is_some());
-        // That response may have been read before the connection ended, so check that it still carries new calls.
+        // That response may have arrived just before the connection ended. A new call gives the client time to notice, but
+        // might reconnect, so only the old call can show that the connection has survived.
         let mut later = client.stream(Method::Watch.path(), &[]).await.unwrap();
         let mut later_call = member.call(Method::Watch).await;
         later_call.respond(&message);
         assert!(later.next().await.unwrap().is_some());
+        kept_call.respond(&message);
+        assert!(kept.next().await.unwrap().is_some());
     });
 }
 

@@ -70,6 +70,8 @@ pub(crate) struct Peer {
     dropped: AtomicU64,
     /// For each [`StreamKind`], whether the peer's port has refused the last attempt to reopen the stream.
     is_refused: [AtomicBool; 2],
+    /// Whether the last attempt to send the peer a snapshot has failed.
+    pub(crate) has_missed_snapshot: AtomicBool,
 }
 
 #[derive(Default)]
@@ -108,6 +110,7 @@ impl Peer {
             activity: Mutex::default(),
             dropped: AtomicU64::new(0),
             is_refused: Default::default(),
+            has_missed_snapshot: AtomicBool::new(false),
         }
     }
 

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -93,7 +94,9 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, transfer: Snapshot
     };
     shared.log(line(LogLine::info("sending database snapshot")));
     let url = peer.url();
-    match post(&shared, &peer, &url, message.freeze(), transfer).await {
+    let posted = post(&shared, &peer, &url, message.freeze(), transfer).await;
+    peer.has_missed_snapshot.store(posted.is_err(), Ordering::Relaxed);
+    match posted {
         Ok(()) => {
             peer.activate();
             report.arrived = true;
@@ -127,7 +130,10 @@ async fn post(
     message: Bytes,
     transfer: SnapshotTransfer,
 ) -> Result<(), String> {
-    let mut connection = HttpConnection::open(&shared.dialer, url, WRITE_TIMEOUT).await?;
+    // A receiver that has waited in vain sends an ordinary error, so any failure may mean that the transfer got stuck.
+    let got_stuck = peer.has_missed_snapshot.load(Ordering::Relaxed);
+    let dialer = shared.dialer.for_attempt(got_stuck);
+    let mut connection = HttpConnection::open(&dialer, url, WRITE_TIMEOUT).await?;
     let (sender, chunks) = channel(CHUNKS_MAX);
     let (done, all_read) = oneshot::channel();
     thread::Builder::new()

@@ -87,10 +87,10 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
     shared.log(line(LogLine::info("started stream reader with remote peer")));
     let mut was_open = false;
     let mut interval = DIAL_INTERVAL;
-    let mut next_dialer = None;
+    let mut has_stalled = false;
     loop {
-        let dialer = next_dialer.take();
-        let dialled = dial(&shared, dialer.as_ref().unwrap_or(&shared.dialer), &peer, kind).await;
+        let dialer = shared.dialer.for_attempt(std::mem::take(&mut has_stalled));
+        let dialled = dial(&shared, &dialer, &peer, kind).await;
         peer.note_refusal(
             kind,
             was_open && dialled.as_ref().is_err_and(|error| error.is_refused),
@@ -117,11 +117,7 @@ pub(crate) async fn run(shared: Arc<Shared>, peer: Arc<Peer>, kind: StreamKind) 
                 if !matches!(end, End::Closed(_)) {
                     peer.deactivate(kind.name(), "read", reason);
                 }
-                // A wrong MTU stalls the entries, but not the heartbeats on the other stream, so no election would end
-                // the outage. Smaller segments are the usual way out of such a black hole (RFC 2923, section 2.1).
-                if matches!((end, kind), (End::Stalled, StreamKind::MsgAppV2)) {
-                    next_dialer = Some(shared.dialer.with_small_segments());
-                }
+                has_stalled = matches!(end, End::Stalled);
             }
         }
         tokio::time::sleep(interval).await;

@@ -9,6 +9,7 @@ use disk::mem::MemDisk;
 use raft::{Message, MessageKind};
 use rafthttp::SnapshotTransfer;
 use rafthttp::{Call, CallError, Count};
+use socket2::SockRef;
 use types::{LogIndex, MemberId, Term};
 
 use crate::common::{self, Member, append, introduce, pair};
@@ -305,6 +306,22 @@ fn a_snapshot_that_cannot_be_sent_is_reported() {
     one.handler.wait("a second report", |record| {
         (record.snapshots_sent == [(MemberId(7), false), (MemberId(2), false)]).then_some(())
     });
+}
+
+#[test]
+fn a_snapshot_that_has_failed_is_sent_again_in_small_segments() {
+    let (one, listener) = (Member::start(1), TcpListener::bind("127.0.0.1:0").unwrap());
+    common::add_remote(&one, 2, &format!("http://{}", listener.local_addr().unwrap()));
+    let (db, _) = data_file();
+    let [first, second] = [1, 2].map(|attempts| {
+        one.transport.send_snapshot(transfer(snapshot_message(9), &db));
+        let segment_bytes = SockRef::from(&listener.accept().unwrap().0).tcp_mss().unwrap();
+        one.handler.wait("a report", |record| {
+            (record.snapshots_sent.len() == attempts).then_some(())
+        });
+        segment_bytes
+    });
+    assert!(first > 1024 && second <= 1024, "{first} and {second} bytes");
 }
 
 #[test]

@@ -218,7 +218,8 @@ impl Situation {
                 }
                 Response::Member { has_leader, .. } => {
                     any_leader |= has_leader;
-                    running.insert(probe.member.as_str());
+                    let is_unnamed = [JOIN, ENDPOINTS].contains(&probe.member.as_str());
+                    running.insert(if is_unnamed { &probe.url } else { &probe.member }.as_str());
                 }
             }
         }

@@ -322,7 +322,7 @@ fn only_running_voters_make_a_quorum() {
     // Columns: whether member 2 is a learner, the answered probes as (label, URL, member ID), and the refusal.
     let both = || Refusal::Running("1, 2".into());
     #[rustfmt::skip]
-    let table: [(bool, &[_], Refusal); 7] = [
+    let table: [(bool, &[_], Refusal); 8] = [
         (false, &[("1", "a", None), ("2", "b", None)], Refusal::HasQuorum),
         (true, &[("1", "a", None), ("2", "b", None)], both()),
         (false, &[("1", "a", Some(2)), ("2", "b", Some(1))], Refusal::HasQuorum),
@@ -330,6 +330,7 @@ fn only_running_voters_make_a_quorum() {
         (false, &[("1", "a", None), ("1", "balancer", Some(2)), ("2", "b", None)], Refusal::HasQuorum),
         (false, &[("1", "balancer", Some(2)), ("2", "b", None)], Refusal::Running("2".into())),
         (false, &[(ENDPOINTS, "a", Some(1)), ("2", "b", None)], Refusal::HasQuorum),
+        (false, &[(JOIN, "a", Some(9)), ("2", "b", None)], Refusal::Running("2, a".into())),
     ];
     for (is_learner, probes, expected) in table {
         let mut seen = Situation::default();

@@ -27,6 +27,9 @@ const STOP_ALL: &str = "stop all members; ";
 /// What `doctor` puts after a list of members that have to be stopped before a command is run on each of them.
 const ONCE_STOPPED: &str = ", once stopped";
 
+/// What `doctor` says about a member that has been added but has never started. There is no command for it.
+const START_EMPTY: &str = "Start it with an empty data directory and --initial-cluster-state=existing.";
+
 /// How the command ends that saves a stopped replica's data, after which a voter has to recover from that file.
 const SAVE_REPLICA: &str = "--save=replica.db";
 
@@ -173,6 +176,11 @@ impl Operator<'_> {
                     advice.push((place, format!("{listed}{ONCE_STOPPED} {command}")));
                 } else if finding["check"] == "data-differs" && words.contains("runbooks/corruption.md") {
                     advice.extend(self.replace_minority());
+                } else if words == START_EMPTY {
+                    // A Mainstay member has to join by itself or say in its log what to do, but we can't ask that of etcd.
+                    let machine = self.machine_at_url(&text(&finding["text"]));
+                    let etcd = machine.filter(|at| self.world.is_etcd(*at));
+                    advice.extend(etcd.map(|at| (at, words)));
                 } else if command.starts_with("systemctl status") {
                     advice.extend(self.read_log(place));
                 } else if words.starts_with("if you no longer need it")
@@ -205,6 +213,11 @@ impl Operator<'_> {
         wrong.into_iter().filter_map(|(at, _)| rejoin(*at)).collect()
     }
 
+    /// The machine that the first URL in `text` leads to.
+    fn machine_at_url(&self, text: &str) -> Option<usize> {
+        self.world.named(text.split_once("http://")?.1.split('.').next()?)
+    }
+
     fn read_log(&self, at: usize) -> Vec<Advice> {
         self.here(at, &complaints(self.world, at))
     }
@@ -224,6 +237,14 @@ impl Operator<'_> {
                 self.take((at, line.trim_start().to_owned()), depth);
             }
             return;
+        }
+        if line == START_EMPTY {
+            let (others, machine) = (self.world.machines[0].endpoint(), &mut self.world.machines[at]);
+            machine.kill();
+            machine.sh("find data -mindepth 1 -delete");
+            // For etcd, this stands for `--initial-cluster-state=existing`.
+            machine.join.get_or_insert(others);
+            return self.world.start(at);
         }
         let output = match operator::is_offline(&line) {
             true => self.recover(at, &line),
@@ -334,8 +355,7 @@ impl Operator<'_> {
 
     /// `member replace` waits for the new member, which the operator starts with the settings that it prints.
     fn replace(&mut self, at: usize, line: &str) -> Option<String> {
-        let host = line.split_once("--peer-urls=http://")?.1.split('.').next()?;
-        let lost = self.world.named(host)?;
+        let lost = self.machine_at_url(line.split_once("--peer-urls=")?.1)?;
         self.world.machines[lost].kill();
         let (_, output) = self.world.run(at, &format!("timeout 12 env {line}"));
         count("commands with exit code 0", "member replace");

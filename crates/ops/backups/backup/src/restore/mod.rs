@@ -98,9 +98,9 @@ impl Inventory {
     /// That happens in a bucket whose lifecycle rule deletes old files. The record of the loss is younger than the
     /// backups, so it outlives them.
     pub fn flag_for_lost(&self, end: Point) -> Option<String> {
-        let mut backups = self.catalog.complete();
-        backups
-            .any(|(entry, _)| entry.point().leads_to(end))
+        // `Point::leads_to` allows a second more, but a restore by time can't start from a backup with a later time.
+        let mut ids = self.catalog.complete().map(|(entry, _)| entry.id);
+        ids.any(|id| id.time <= end.time && id.index <= end.index)
             .then(|| self.flag_for(end))
     }
 }

@@ -848,6 +848,14 @@ fn a_lost_history_is_only_offered_while_it_has_a_backup() {
     new.refuses(&Moment::Latest, "selects the earlier history");
     old.archive.delete(&inventory.catalog.entries[0]).unwrap();
     new.refuses(&Moment::Latest, "The backups of that data have been deleted");
+
+    // The later history may have a backup with a lower index from the very next second.
+    let later = old.archive.inventory().unwrap();
+    let mut end = later.newest().unwrap();
+    end.index += 1;
+    assert!(later.flag_for_lost(end).is_some());
+    end.time -= 1;
+    assert_eq!(later.flag_for_lost(end), None);
 }
 
 impl Run {

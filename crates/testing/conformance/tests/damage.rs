@@ -1370,9 +1370,31 @@ fn a_history_is_linearizable_while_one_member_after_another_is_damaged() {
 }
 
 #[test]
+fn a_repair_does_not_force_a_new_cluster_again() {
+    let harness = Harness::find();
+    let mut cluster = start(&harness, "damage-forced", 1, false);
+    cluster.stop(0, Stop::Term);
+    cluster.spawn(0, &[OFTEN, "--force-new-cluster"]);
+    cluster.ctl_until_success(
+        0,
+        &[
+            "member",
+            "add",
+            "new",
+            "--learner",
+            "--peer-urls=http://127.0.0.1:1",
+        ],
+    );
+    damage(&cluster, 0);
+    wait_for_log(&mut cluster, 0, "repaired the data file");
+    assert_serves_the_value(&cluster, 0);
+    assert_eq!(cluster.ctl(0, &["member", "list"]).lines().count(), 2);
+}
+
+#[test]
 fn a_restart_for_a_repair_does_not_force_a_new_cluster_again() {
     let (harness, scratch) = (Harness::find(), Member::new("damage-library"));
-    // A damaged Raft member only restarts after a fatal error, so one sync fails whenever this file appears.
+    // A damaged Raft member only restarts after a fatal error. We cause one by creating this file, which makes the next sync fail.
     let trigger = scratch.dir.join("fail");
     let source = format!(
         r#"#include <errno.h>
@@ -1397,6 +1419,7 @@ fn a_restart_for_a_repair_does_not_force_a_new_cluster_again() {
     wait_for_log(&mut cluster, 0, "stopping to repair it");
     let members = cluster.ctl_until_success(0, &["member", "list"]);
     assert!(members.contains("unstarted"), "{members}");
+    assert_eq!(members.matches("started, ").count(), 2, "{members}");
 }
 
 #[test]

@@ -98,10 +98,17 @@ impl Inventory {
     /// That happens in a bucket whose lifecycle rule deletes old files. The record of the loss is younger than the
     /// backups, so it outlives them.
     pub fn flag_for_lost(&self, end: Point) -> Option<String> {
-        // `Point::leads_to` allows a second more, but a restore by time can't start from a backup with a later time.
-        let mut ids = self.catalog.complete().map(|(entry, _)| entry.id);
-        ids.any(|id| id.time <= end.time && id.index <= end.index)
-            .then(|| self.flag_for(end))
+        // Times are rounded to seconds, so a backup from just before `end` may already belong to the later history. Such
+        // a backup only counts if it holds the state at `end`, or if log files lead there from it.
+        let is_older = |point: Point| point.leads_to(end) && point.time + 1 < end.time;
+        let is_end =
+            |point: Point| point.leads_to(end) && (point.index, point.revision) == (end.index, end.revision);
+        let reaches_end =
+            |span: &Span<'_>| span.from.index <= end.index && span.files.iter().any(|file| is_end(file.to));
+        let mut backups = self.catalog.complete().map(|(entry, _)| entry.point());
+        let has_backup =
+            backups.any(|point| is_older(point) || is_end(point)) || self.spans().iter().any(reaches_end);
+        has_backup.then(|| self.flag_for(end))
     }
 }
 

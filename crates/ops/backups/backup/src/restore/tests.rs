@@ -849,13 +849,27 @@ fn a_lost_history_is_only_offered_while_it_has_a_backup() {
     old.archive.delete(&inventory.catalog.entries[0]).unwrap();
     new.refuses(&Moment::Latest, "The backups of that data have been deleted");
 
-    // The later history may have a backup with a lower index from the very next second.
+    // The later history may have a backup with a lower index from about the same time.
     let later = old.archive.inventory().unwrap();
-    let mut end = later.newest().unwrap();
-    end.index += 1;
-    assert!(later.flag_for_lost(end).is_some());
-    end.time -= 1;
-    assert_eq!(later.flag_for_lost(end), None);
+    let backup = later.catalog.entries[0].point();
+    for (seconds, is_offered) in [(-1, false), (0, false), (1, false), (2, true)] {
+        let end = Point {
+            index: backup.index + 1,
+            time: backup.time + seconds,
+            ..backup
+        };
+        assert_eq!(later.flag_for_lost(end).is_some(), is_offered, "{seconds}");
+    }
+}
+
+#[test]
+fn a_history_that_was_lost_right_after_its_first_backup_is_offered() {
+    let mut run = Run::new(0);
+    run.step_seconds = 0;
+    run.back_up(0, true);
+    run.upload(0, 10);
+    let inventory = run.archive.inventory().unwrap();
+    assert!(inventory.flag_for_lost(inventory.newest().unwrap()).is_some());
 }
 
 impl Run {

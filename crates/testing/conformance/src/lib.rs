@@ -27,8 +27,7 @@ pub mod loop_device;
 
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
-use std::os::fd::OwnedFd;
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -869,10 +868,7 @@ pub fn free_port() -> u16 {
     loop {
         let next = start.wrapping_add(TAKEN.fetch_add(1, Ordering::Relaxed));
         let port = 10_000 + u16::try_from(next % 20_000).expect("it is below 20000");
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
-            // Closing isn't enough, because a child that another thread is spawning shares the socket until its `exec`.
-            let socket = TcpStream::from(OwnedFd::from(listener));
-            socket.shutdown(Shutdown::Both).expect("it has stopped listening");
+        if local_postgres::is_port_free(port) {
             return port;
         }
     }

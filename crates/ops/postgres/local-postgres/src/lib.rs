@@ -23,6 +23,7 @@ pub use programs::find_programs;
 #[cfg(feature = "cluster")]
 pub use session::Session;
 use site::Site;
+pub use site::is_port_free;
 
 /// One server without standbys, so members need `--journal-durability=server`.
 pub struct Server {

@@ -282,13 +282,19 @@ fn free_port() -> io::Result<u16> {
     for _ in 0..COUNT {
         let tried = TRIED.fetch_add(1, Ordering::Relaxed);
         let port = (FIRST + (start + tried) % COUNT) as u16;
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
-            // Closing isn't enough, because a child that another thread is spawning shares the socket until its `exec`.
-            TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both)?;
+        if is_port_free(port) {
             return Ok(port);
         }
     }
     Err(io::Error::other("cannot listen on any port of 127.0.0.1"))
+}
+
+/// Whether a server could listen on this TCP port of 127.0.0.1 right now.
+pub fn is_port_free(port: u16) -> bool {
+    // Closing isn't enough, because a child that another thread is spawning shares the socket until its `exec`.
+    TcpListener::bind(("127.0.0.1", port))
+        .and_then(|listener| TcpStream::from(OwnedFd::from(listener)).shutdown(Shutdown::Both))
+        .is_ok()
 }
 
 fn random_hex(bytes: usize) -> io::Result<String> {

@@ -82,8 +82,8 @@ impl Dialer {
 
     /// Returns the dialer for the next attempt at a transfer, which uses small TCP segments if the last one `got_stuck`.
     ///
-    /// A wrong MTU stops entries and snapshots but lets heartbeats through, so no election would end the outage. Smaller
-    /// segments are the usual way out of such a black hole (RFC 2923, section 2.1).
+    /// With a wrong MTU, the network drops large packets and delivers small ones, so the same transfer would get stuck
+    /// every time. Smaller segments are the usual way out of such a black hole (RFC 2923, section 2.1).
     pub(crate) fn for_attempt(&self, got_stuck: bool) -> Dialer {
         Dialer {
             segment_bytes_max: got_stuck.then_some(SMALL_SEGMENT_BYTES),

@@ -130,7 +130,7 @@ async fn post(
     message: Bytes,
     transfer: SnapshotTransfer,
 ) -> Result<(), String> {
-    // A receiver that has waited in vain sends an ordinary error, so any failure may mean that the transfer got stuck.
+    // We count every failure as a stall, because a receiver that times out answers with an ordinary error.
     let got_stuck = peer.has_missed_snapshot.load(Ordering::Relaxed);
     let dialer = shared.dialer.for_attempt(got_stuck);
     let mut connection = HttpConnection::open(&dialer, url, WRITE_TIMEOUT).await?;

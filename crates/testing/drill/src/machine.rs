@@ -39,6 +39,7 @@ pub struct Machine {
     pub server: Option<Server>,
     /// The host names in its `--auto-cluster` or `--initial-cluster` list.
     pub list: Vec<String>,
+    /// The value of its `--join`. etcd has no such flag, and gets `--initial-cluster-state=existing` instead.
     pub join: Option<String>,
     pub is_forced: bool,
     pub is_frozen: bool,
@@ -214,6 +215,11 @@ impl Machine {
         self.set_volume(false);
         self.volume.cut_power();
         self.set_volume(had_volume);
+    }
+
+    /// Deletes everything in the data directory. The member must be down.
+    pub fn wipe(&mut self) {
+        self.sh("find data -mindepth 1 -delete");
     }
 
     pub fn kill(&mut self) {

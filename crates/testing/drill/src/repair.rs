@@ -241,8 +241,7 @@ impl Operator<'_> {
         if line == START_EMPTY {
             let (others, machine) = (self.world.machines[0].endpoint(), &mut self.world.machines[at]);
             machine.kill();
-            machine.sh("find data -mindepth 1 -delete");
-            // For etcd, this stands for `--initial-cluster-state=existing`.
+            machine.wipe();
             machine.join.get_or_insert(others);
             return self.world.start(at);
         }
@@ -364,7 +363,7 @@ impl Operator<'_> {
             .and_then(|(_, rest)| rest.lines().next());
         if let Some(join) = join {
             self.world.machines[lost].join = Some(join.to_owned());
-            self.world.machines[lost].sh("find data -mindepth 1 -delete");
+            self.world.machines[lost].wipe();
         }
         operator::take_member_list(self.world, lost, &output);
         self.world.start(lost);

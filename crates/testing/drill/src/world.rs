@@ -213,7 +213,7 @@ impl World {
         self.machines[at].has_target && !self.is_target_unwritable
     }
 
-    /// Whether a machine's settings name the backup target. They can't where etcd runs, since it has no such flag.
+    /// Whether this machine can reach the backup target and runs Mainstay. etcd takes no backups.
     pub fn uses_target(&self, at: usize) -> bool {
         self.machines[at].has_target && !self.is_etcd(at)
     }
@@ -413,7 +413,7 @@ impl World {
             let machine = &mut self.machines[*at];
             erased.extend(writes_in(&machine.disk()));
             machine.volume.set_full(false);
-            machine.sh("find data -mindepth 1 -delete");
+            machine.wipe();
             machine.is_recovered = false;
         }
         self.record_loss(erased, crate::excuses::ERASED);

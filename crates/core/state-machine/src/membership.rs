@@ -99,6 +99,21 @@ pub struct Membership {
 }
 
 impl Membership {
+    /// Reads the membership from a data file.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a page or a row is damaged.
+    pub fn read(rows: &impl schema::Rows) -> Result<Membership, mvcc::Error> {
+        let members = schema::members(rows)?.into_iter();
+        Ok(Membership {
+            members: members.map(|row| (row.id, Member::from_row(row))).collect(),
+            removed: schema::removed_members(rows)?.into_iter().collect(),
+            version: schema::cluster_version(rows)?,
+            downgrade: schema::downgrade(rows)?.unwrap_or_default(),
+        })
+    }
+
     /// The membership in the form that raft uses.
     pub fn conf_state(&self) -> raftpb::ConfState {
         let ids = |learners: bool| {

@@ -39,7 +39,7 @@ impl Machine {
     ) -> Result<Machine, Error> {
         let backend = store.backend();
         let alarms = storage::read_alarms(backend)?;
-        let mut membership = storage::read_membership(backend)?;
+        let mut membership = Membership::read(backend)?;
         let seed = options.seed.take().filter(|_| membership.members.is_empty());
         let rebuilds_membership = seed.is_some();
         if let Some(seed) = seed {

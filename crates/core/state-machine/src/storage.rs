@@ -9,7 +9,7 @@ use types::{LeaseId, MemberId};
 
 use crate::alarms::Alarms;
 use crate::leases::Leases;
-use crate::membership::{Member, Membership};
+use crate::membership::Member;
 
 const AUTH_REVISION: &[u8] = b"authRevision";
 
@@ -64,17 +64,6 @@ pub(crate) fn put_conf_state(backend: &mut Backend, state: &raftpb::ConfState) {
         auto_leave: state.auto_leave(),
     };
     schema::put_conf_state(backend, &row);
-}
-
-pub(crate) fn read_membership(backend: &Backend) -> Result<Membership, Error> {
-    let members = schema::members(backend)?.into_iter();
-    let removed = schema::removed_members(backend)?;
-    Ok(Membership {
-        members: members.map(|row| (row.id, Member::from_row(row))).collect(),
-        removed: removed.into_iter().collect(),
-        version: schema::cluster_version(backend)?,
-        downgrade: schema::downgrade(backend)?.unwrap_or_default(),
-    })
 }
 
 /// The auth revision; 0 if it was never written.

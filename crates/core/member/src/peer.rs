@@ -7,9 +7,11 @@ use std::sync::Arc;
 use disk::Disk;
 use failpoint::failpoint;
 use mvcc::schema;
+use state_machine::Membership;
 use types::LogIndex;
 use wal::snapfile;
 
+use crate::convert::raft_conf_state;
 use crate::data_file_opening::{open_read_only, recorded_doubts};
 use crate::error::Error;
 use crate::message::{ToApply, ToPeer};
@@ -25,7 +27,7 @@ pub(crate) fn send(message: raft::Message, router: &dyn Router) {
 }
 
 /// Validates the data file of a received snapshot and moves it into the snapshot directory. The file at `received` must
-/// be complete and synced. On success, pass `message` on as [`crate::ToRaft::Peer`].
+/// be complete and synced. On success, `message` describes that file exactly. Pass it on as [`crate::ToRaft::Peer`].
 ///
 /// # Errors
 ///
@@ -34,15 +36,19 @@ pub(crate) fn send(message: raft::Message, router: &dyn Router) {
 pub fn accept_snapshot(
     disk: &Arc<dyn Disk>,
     received: &std::path::Path,
-    message: &raft::Message,
+    message: &mut raft::Message,
     config: &crate::Config,
     own: &mvcc::ViewSource,
 ) -> Result<PathBuf, Error> {
+    let checked = check_v2_store(received, message);
+    if let Some(later) = later_snapshot(disk, received, message) {
+        message.snapshot = Some(later);
+    }
     let index = message
         .snapshot
         .as_ref()
         .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-    let checked = check_v2_store(received, message).and_then(|()| {
+    let checked = checked.and_then(|()| {
         // Outvoted data is no evidence against the leader. We will set it aside.
         let is_outvoted = recorded_doubts(disk, config)?.contains(&doubts::Doubt::Outvoted(message.to));
         look_at(disk, received, index, (!is_outvoted).then_some(own))
@@ -91,6 +97,33 @@ fn check_v2_store(received: &std::path::Path, message: &raft::Message) -> Result
         Some(Ok(parsed)) if parsed.has_user_data => Err(Error::v2_data(received, "content")),
         _ => Ok(()),
     }
+}
+
+/// Returns the snapshot that the file at `received` really holds, if it is a later one than `message` says.
+///
+/// etcd doesn't sync its commit index, so after a crash its data file is often ahead of that index. It labels its
+/// snapshots with the older index until it commits another entry, which may need this member's help (etcd:
+/// `snapshot_merge.go`). The entries in between have been applied, so we know that they are committed.
+fn later_snapshot(
+    disk: &Arc<dyn Disk>,
+    received: &std::path::Path,
+    message: &raft::Message,
+) -> Option<raft::Snapshot> {
+    let stated = message.snapshot.as_ref()?;
+    let db = open_read_only(disk, received).ok()?;
+    let (index, term) = schema::consistent_index(&db.snapshot()).ok()?;
+    if index <= stated.index || !(stated.term..=message.term).contains(&term) || !db.check().is_empty() {
+        return None;
+    }
+    let membership = Membership::read(&db.snapshot()).ok()?;
+    // If the members differ, we can't tell a later change from the stale rows that some releases of etcd leave behind.
+    let conf_state = raft_conf_state(&membership.conf_state());
+    (conf_state == stated.conf_state).then(|| raft::Snapshot {
+        index,
+        term,
+        conf_state,
+        data: state_machine::v2store::document(&membership).into(),
+    })
 }
 
 /// Checks that the file at `received` is an intact data file at `index`, and that it doesn't contradict the store `own`.

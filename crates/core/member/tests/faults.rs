@@ -989,7 +989,7 @@ fn a_damaged_snapshot_of_another_member_is_refused() {
         if flip {
             disk.flip(received, page, 1).unwrap();
         }
-        member::peer::accept_snapshot(&disk.shared(), received, &message, &config(), &views)
+        member::peer::accept_snapshot(&disk.shared(), received, &mut message.clone(), &config(), &views)
     };
     let error = accept(true).unwrap_err().to_string();
     assert!(error.contains("the received snapshot is damaged"), "{error}");
@@ -1015,8 +1015,35 @@ fn a_damaged_snapshot_of_another_member_is_refused() {
     let v2_store = r#"{"Root":{"Children":{"1":{"Children":{"key":{"Value":"x"}}}}}}"#;
     message.snapshot.as_mut().unwrap().data = v2_store.into();
     let refusal =
-        member::peer::accept_snapshot(&disk.shared(), received, &message, &config(), &views).unwrap_err();
+        member::peer::accept_snapshot(&disk.shared(), received, &mut message, &config(), &views).unwrap_err();
     assert!(refusal.to_string().contains("disallowed v2 content"), "{refusal}");
+}
+
+#[test]
+fn a_snapshot_is_relabelled_if_its_data_file_is_later_and_has_the_same_members() {
+    let disk = MemDisk::new();
+    with_unread_pages(&disk);
+    let db = bbolt::Db::open(&disk.shared(), &config().db_path(), bbolt::Options::default()).unwrap();
+    let (index, term) = mvcc::schema::consistent_index(&db.snapshot()).unwrap();
+    let member = mvcc::schema::members(&db.snapshot()).unwrap()[0].id;
+    drop(db);
+    let empty = Driver::open(&MemDisk::new().shared(), &config(), 1).unwrap();
+    let accept = |index, leader_term, voters: &[MemberId]| {
+        let mut message = raft::Message::new(raft::MessageKind::Snapshot, MemberId(1), member, leader_term);
+        let mut snapshot = raft::Snapshot::default();
+        (snapshot.index, snapshot.conf_state.voters) = (index, voters.to_vec());
+        message.snapshot = Some(snapshot);
+        let (received, views) = (Path::new("/data/member/snap/tmp1"), &empty.member.views);
+        disk::copy_file(&disk, &config().db_path(), &disk, received).unwrap();
+        let path = member::peer::accept_snapshot(&disk.shared(), received, &mut message, &config(), views);
+        let snapshot = message.snapshot.unwrap();
+        Some((path.ok()?, snapshot.index, snapshot.term))
+    };
+    let path = wal::snapfile::db_path(&config().snap_dir(), index);
+    assert_eq!(accept(index - 1, term, &[member]), Some((path, index, term)));
+    assert_eq!(accept(index + 1, term, &[member]), None);
+    assert_eq!(accept(index - 1, Term(term.0 - 1), &[member]), None);
+    assert_eq!(accept(index - 1, term, &[member, MemberId(1)]), None);
 }
 
 /// Simulates a machine whose clock shows the same time after every boot.

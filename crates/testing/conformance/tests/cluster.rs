@@ -111,6 +111,42 @@ fn a_follower_that_lags_behind_installs_a_snapshot() {
     }
 }
 
+/// A killed etcd forgets that its last entry was committed, although its data file has that entry. Its snapshots are
+/// then later than their labels, and here it can't commit anything until one of them has been installed.
+#[test]
+#[ignore = "needs etcd: run `cargo xtask interop`"]
+fn a_killed_etcd_regains_its_quorum_by_sending_a_snapshot() {
+    let harness = Harness::find();
+    for &(etcd, ours) in harness.pairs() {
+        let name = format!("cluster-killed-{}", etcd.line());
+        let mut cluster = Cluster::new(&harness, &name, &[etcd, ours, etcd], &[]);
+        cluster.snapshots = Some(FREQUENT_SNAPSHOTS);
+        cluster.start_all();
+        cluster.make_leader(0);
+        cluster.stop(1, Stop::Kill);
+        // Taking a snapshot would save the commit index, so stop between two of them.
+        for key in 0.. {
+            cluster.put(0, &key.to_string());
+            let index = cluster.status(0).expect("it runs")["raftIndex"].as_u64();
+            if key > 30 && index.expect("an index") % (u64::from(FREQUENT_SNAPSHOTS.count) + 1) == 5 {
+                break;
+            }
+        }
+        // This commits the data file.
+        cluster.ctl(0, &["defrag"]);
+        cluster.stop(0, Stop::Kill);
+        cluster.stop(2, Stop::Kill);
+        (0..2).for_each(|at| cluster.spawn(at, &[]));
+        (0..2).for_each(|at| cluster.wait(at));
+        cluster.restart(1, Stop::Kill);
+        cluster.put(1, "after");
+        cluster.spawn(2, &[]);
+        cluster.wait(2);
+        assert_eq!(cluster.agree(&ALL), 3);
+        cluster.end();
+    }
+}
+
 #[test]
 #[ignore = "needs etcd: run `cargo xtask interop`"]
 fn the_releases_of_kubeadm_exchange_snapshots_with_mainstay() {

@@ -284,7 +284,7 @@ impl Simulation {
                 .running
                 .as_ref()
                 .expect("only a running member receives snapshots");
-            let (message, views) = (&arrival.message, &running.member.views);
+            let (message, views) = (&mut arrival.message, &running.member.views);
             let accepted = member::peer::accept_snapshot(&disk, &path, message, &node.config, views);
             if let Err(member::Error::ForeignSnapshot) = accepted {
                 let (from, term) = (message.from, message.term);

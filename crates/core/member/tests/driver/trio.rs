@@ -186,7 +186,7 @@ impl Trio {
     }
 
     /// Copies a snapshot to member `to` in one go. Returns whether it arrived.
-    fn ship(&mut self, to: usize, transfer: member::SnapshotTransfer) -> bool {
+    fn ship(&mut self, to: usize, mut transfer: member::SnapshotTransfer) -> bool {
         let mut content = Vec::new();
         let mut stream = transfer.db.stream();
         while let Some(chunk) = stream.next_chunk().unwrap() {
@@ -200,7 +200,7 @@ impl Trio {
         let accepted = member::peer::accept_snapshot(
             &disk,
             &path,
-            &transfer.message,
+            &mut transfer.message,
             config,
             &self.members[to].member.views,
         );

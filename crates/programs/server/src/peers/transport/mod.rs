@@ -199,7 +199,7 @@ impl RaftHandler for Peers {
         self.tell(ToRaft::SnapshotSent { id, arrived });
     }
 
-    fn accept_snapshot(&self, received: PathBuf, message: Message) -> Result<(), String> {
+    fn accept_snapshot(&self, received: PathBuf, mut message: Message) -> Result<(), String> {
         let PeerOptions {
             disk, config, views, ..
         } = &self.options;
@@ -208,7 +208,7 @@ impl RaftHandler for Peers {
         {
             return driver.copy_receiver.accept(&**disk, received, message.from);
         }
-        let accepted = member::peer::accept_snapshot(disk, &received, &message, config, views);
+        let accepted = member::peer::accept_snapshot(disk, &received, &mut message, config, views);
         if let Err(member::Error::ForeignSnapshot) = accepted {
             let from = message.from;
             let term = message.term;

@@ -116,9 +116,12 @@ fn later_snapshot(
         return None;
     }
     let membership = Membership::read(&db.snapshot()).ok()?;
+    // After a start, etcd 3.7 lists the members in a random order.
+    let mut conf_state = stated.conf_state.clone();
+    conf_state.voters.sort_unstable();
+    conf_state.learners.sort_unstable();
     // If the members differ, we can't tell a later change from the stale rows that some releases of etcd leave behind.
-    let conf_state = raft_conf_state(&membership.conf_state());
-    (conf_state == stated.conf_state).then(|| raft::Snapshot {
+    (conf_state == raft_conf_state(&membership.conf_state())).then(|| raft::Snapshot {
         index,
         term,
         conf_state,

@@ -805,6 +805,9 @@ fn a_damaged_leader_gets_the_snapshot_that_its_quorum_needs_from_a_replica() {
     leave_straggler_behind(&mut cluster, &[OFTEN]);
     cluster.make_leader(0);
     cluster.ctl_until_success(replica, &["get", "next14"]);
+    // The replica may have caught up by a snapshot, and a source needs an entry in common with the damaged member's WAL.
+    cluster.put(0, "in common");
+    cluster.ctl_until_success(replica, &["get", "in common"]);
     cluster.stop(1, Stop::Kill);
     damage(&cluster, 0);
     wait_for_log(&mut cluster, 0, "the data file is damaged");
